@@ -41,7 +41,7 @@ pub(crate) struct Context {
     login_token: Option<BearerToken>,
     /// The login is read again for each client, so that a long-running command picks up a renewed one.
     stored_login: Option<StoredLoginRef>,
-    /// Whether these are the service's settings, even if it is not installed yet.
+    /// Whether `service()` made this context, which then has the service's settings even before it is installed.
     is_service: bool,
 }
 
@@ -154,7 +154,7 @@ impl Context {
             && (self.is_service || service::is_set_up())
         {
             let dir = service::data_dir();
-            // An operator's own unit may set another `HOME`. If a node has run only there, that data directory stays.
+            // A custom systemd unit may set another `HOME`. Its data directory stays if no node can have used `dir`.
             let has_own_data = || {
                 layers
                     .validate()
@@ -167,10 +167,10 @@ impl Context {
         Ok(layers)
     }
 
-    /// A node client with the given token, or else the data directory's admin token, if any.
+    /// A node client with the named token, or else the data directory's admin token, if any.
     ///
-    /// The admin token never replaces a given one. As that may be for pushing only or for another node, a read that
-    /// this machine's node forbids is repeated as a guest. A named endpoint also works without any data directory.
+    /// A named token may be for pushing only or for another node, so a read that this machine's node forbids to it is
+    /// repeated as a guest, never as the admin. A named endpoint needs no data directory, as when `HOME` is unset.
     pub(crate) fn client(&self) -> Result<Client> {
         if self.is_login {
             let current = self.with_current_login();
@@ -213,9 +213,9 @@ impl Context {
         }
         if let Some(endpoint) = known_endpoint {
             let port = config.http.listen.port();
-            // The guest's endpoint from above is the service's. A named one is too if it is the service's local port.
+            // An unnamed endpoint here is a guest's, and so the service's. A named one may be the service's port too.
             let targets_service = !self.has_named_endpoint()
-                || (endpoint.local_port() == Some(port) && self.has_service_settings()?);
+                || (endpoint.local_port() == Some(port) && self.reads_service_config()?);
             let client = Client::with_authorities(self.extra_certificates()?, endpoint, token)?;
             if !targets_service {
                 return Ok(client);
@@ -268,6 +268,7 @@ impl Context {
         Ok(Client::new(endpoint_of_socket(&socket)?, None)?)
     }
 
+    /// Whether commands go to the installed service: no endpoint is named, and the data directory is the service's.
     pub(crate) fn is_for_service(&self) -> bool {
         if self.has_named_endpoint() || !service::is_set_up() {
             return false;
@@ -278,10 +279,10 @@ impl Context {
 
     /// Whether this user cannot enter the service's data directory, and so must reach it like a remote client.
     fn is_guest(&self, data: &DataDir) -> Result<bool> {
-        Ok(service::is_unreadable(data.root()) && self.has_service_settings()?)
+        Ok(service::is_unreadable(data.root()) && self.reads_service_config()?)
     }
 
-    fn has_service_settings(&self) -> Result<bool> {
+    fn reads_service_config(&self) -> Result<bool> {
         let layers = ConfigLayers::read(&self.sources)?;
         Ok(layers.file().is_some_and(service::is_config))
     }

@@ -1,10 +1,10 @@
-//! Pushes batches of queued builds as the push policy allows. Backs off while the *node* (the server) is unavailable.
+//! Pushes batches of queued builds as the push policy allows. Backs off while the *node* (the server) is unavailable,
+//! or *postpones* the push because it would reach no other member.
 //!
-//! The policy keeps secrets out of public caches. A path is *held back* (it stays queued) if it needs a *bad* path: one
-//! that is *private* (from a private cache) or *quarantined* (removed as bad). A path that is *left out* leaves the
-//! queue without failing. *Tooling* is small generated text, such as a wrapper, which holds nothing back. A build is
-//! *reserved* if an `attic-node exec` pushes it itself. The node *postpones* pushes that would reach no other member.
-//! An *evaluation* has the policy's decision for each path, by index, and the node's `reply` to a dry run of the push.
+//! The policy keeps secrets out of public caches. Its *evaluation* of a batch decides for each path, by index, given
+//! the node's `reply` to a dry run. A path is sent, *excluded* (left out for good, without an error) or *held back*
+//! (failed, but still queued). It is held back if it needs a *bad* path: one that comes from a private cache, or that
+//! is *quarantined* (banned from the cache).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -40,7 +40,7 @@ pub(crate) struct BatchPusher<'a> {
     context: &'a Context,
     pub(crate) evaluator: PushPolicyEvaluator<'a>,
     observer: Arc<dyn PushObserver>,
-    /// Collects the paths that are left out, for a command that names them at its end.
+    /// Collects the excluded paths, for a command that names them at its end.
     pub(crate) excluded: Option<PushQueue>,
     /// Size limit of the next batch.
     pub(crate) batch_max: usize,
@@ -50,9 +50,9 @@ pub(crate) struct BatchPusher<'a> {
     is_postponed: bool,
     last_warning: Option<String>,
     /// Whether the hint about paths that were skipped for an upstream cache's signature was shown.
-    hinted_left_out: bool,
+    hinted_upstream_skip: bool,
     warned_of_missing_derivation: bool,
-    /// The private tooling about which a note has been printed, so that each is mentioned only once.
+    /// The private *tooling* (small generated texts, such as wrappers) that a note has named, so each gets only one.
     named_tooling: BTreeSet<StorePath>,
 }
 
@@ -72,11 +72,11 @@ pub(crate) struct UnsentPaths {
     pub(crate) failed: Vec<(StorePath, String)>,
     /// Paths that are not valid in the local store, or no longer.
     pub(crate) gone: BTreeSet<StorePath>,
-    /// The reserved paths. Development shells are not listed, since the command that has reserved them may omit them.
+    /// Paths that an `attic-node exec` has *reserved* to push itself, except development shells, which it may omit.
     pub(crate) reserved: Vec<StorePath>,
     /// Paths that `--packages-only` keeps on this machine, such as dotfiles. They count as `excluded` too.
     pub(crate) stayed: Vec<StorePath>,
-    /// How many other paths of the batch are left out.
+    /// How many of the batch's own paths are excluded, not counting their references.
     pub(crate) excluded: u64,
     /// The failed paths that are held back, with their bad inputs.
     held_back: BTreeMap<StorePath, (HoldBackStatus, DirectInputs)>,
@@ -106,7 +106,7 @@ impl<'a> BatchPusher<'a> {
             failures: 0,
             is_postponed: false,
             last_warning: None,
-            hinted_left_out: false,
+            hinted_upstream_skip: false,
             warned_of_missing_derivation: false,
             named_tooling: BTreeSet::new(),
         })
@@ -237,7 +237,7 @@ impl<'a> BatchPusher<'a> {
         if self.is_postponed {
             fail_if_postponed(self.empty_plan().await?.wait_reason())?;
         }
-        // A running `exec` may be about to reserve a build that a hook has just queued here.
+        // A build that a hook has just queued may belong to a running `exec`, which needs a moment to reserve it.
         if let Some(reservations) = &self.evaluator.reservations {
             reservations.wait_for_pending().await;
         }
@@ -283,6 +283,7 @@ impl<'a> BatchPusher<'a> {
         report_private_push(self.context, &plan).await;
         let failed = plan.push(&options, Arc::clone(&self.observer)).await?;
         unsent.failed.extend(failed);
+        // The build inputs are reported as used, so that a compiler, for example, does not expire from the cache.
         let inputs = evaluation.gatherer.inputs;
         builds.report_inputs(&client, cache, store, inputs).await;
         Ok(Some(unsent))
@@ -301,7 +302,7 @@ impl<'a> BatchPusher<'a> {
         Ok(closure)
     }
 
-    /// Plans the paths to upload, and the cached ones, for which a push postpones the expiry. Returns `None` if another
+    /// Plans the paths to upload, and the cached ones, whose lifetime a push extends. Returns `None` if another
     /// path has become missing or quarantined since the evaluation, which has not approved of sending it.
     async fn plan(
         &self,
@@ -338,13 +339,13 @@ impl<'a> BatchPusher<'a> {
         Ok(None)
     }
 
-    /// Tells the user which paths are left out or held back, and adds them to `unsent`.
+    /// Tells the user which paths are excluded or held back, and adds them to `unsent`.
     fn report(&mut self, evaluation: &BatchPushDecisions, unsent: &mut UnsentPaths) {
-        if let Some(left_out) = upstream_skip_hint(&evaluation.planned)
-            && !self.hinted_left_out
+        if let Some(hint) = upstream_skip_hint(&evaluation.planned)
+            && !self.hinted_upstream_skip
         {
-            self.context.ui.hint(left_out);
-            self.hinted_left_out = true;
+            self.context.ui.hint(hint);
+            self.hinted_upstream_skip = true;
         }
         let PushPolicyEvaluator { cache, store, .. } = &self.evaluator;
         let mut excluded = Vec::new();
@@ -433,7 +434,7 @@ impl<'a> BatchPusher<'a> {
         }
     }
 
-    /// Removes and reports the paths that `filter` excludes. It is the filter of an earlier run that has left `batch`.
+    /// Removes and reports the paths that `filter` excludes. It comes from the earlier run that queued `batch`.
     pub(crate) async fn apply_filter(
         &self,
         filter: FilterArgs,
@@ -472,7 +473,7 @@ impl<'a> BatchPusher<'a> {
         if batch.values().all(|entry| entry.hold.is_none()) {
             return QueueBatch::new();
         }
-        if matches!(self.is_privacy_visible(batch).await, Ok(true)) {
+        if matches!(self.would_keep_private(batch).await, Ok(true)) {
             return QueueBatch::new();
         }
         let (held_back, others) = split_held_back(std::mem::take(batch));
@@ -480,9 +481,9 @@ impl<'a> BatchPusher<'a> {
         held_back
     }
 
-    /// Whether this pusher would keep the private paths in `batch` secret. The node must ask for a privacy check
-    /// (`check_private`), and no path may be uploaded unless another member or the bucket has it (`in_cluster`).
-    async fn is_privacy_visible(&self, batch: &QueueBatch) -> Result<bool> {
+    /// Whether this pusher would keep the private paths in `batch` secret. The node must have privacy checks on for the
+    /// cache (`check_private`), and the policy must upload none of them, except those that the cluster has already.
+    async fn would_keep_private(&self, batch: &QueueBatch) -> Result<bool> {
         let mut private = batch.clone();
         private.retain(|_, entry| entry.is_private());
         let closure = self.closure_of(&private).await?;

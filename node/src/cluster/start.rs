@@ -175,7 +175,7 @@ pub(crate) async fn start(
     let is_newcomer = matches!(reason, StartReason::Joining(_) | StartReason::Rebuilt);
     let is_resumed = matches!(reason, StartReason::Resumed);
     let local_for_port = Arc::clone(local);
-    // A new member avoids a taken default port. One that has used that port keeps it, since others may rely on it.
+    // A new member picks another port if the default is taken. A resumed one keeps the default, which peers know.
     let choose = if is_resumed {
         port::resume_listen_address
     } else {
@@ -188,7 +188,7 @@ pub(crate) async fn start(
     let is_temporary = keys.members.files.is_temporary();
     let mut options = network_options(config, &topic, is_temporary);
     options.listen = listen.map(listen_addresses).unwrap_or_default();
-    // A founder may write its log at once. A joiner first waits for a peer, since it may have had a log before.
+    // A founder may write its log at once. A joiner waits for a peer, which may have an earlier log of this node.
     match reason {
         StartReason::Founded => keys.view.replica().start_first_log(),
         StartReason::Joining(members) => {
@@ -226,11 +226,11 @@ pub(crate) async fn start(
     let exchange = ChunkExchange::new(network.clone(), context.me, cluster, uploads, is_wireless);
 
     // The reactor has two queues, so that peers' read-only queries can overtake events that wait for the disk.
-    let (sender, in_order) = mpsc::channel(REACTOR_EVENTS_MAX);
+    let (event_sender, in_order) = mpsc::channel(REACTOR_EVENTS_MAX);
     let (read_sender, reads) = mpsc::channel(PENDING_MAX);
     let (counted, counters) = watch::channel(ReplicationCounters::default());
     let driver = ReplicaDriver::new(&context, exchange.clone(), topic, counted, read_sender);
-    tasks.spawn_once("log", driver.run(events, to_append, to_apply, sender));
+    tasks.spawn_once("log", driver.run(events, to_append, to_apply, event_sender));
     let (synced, has_synced) = watch::channel(false);
     tasks.spawn(run_startup_sync(context.clone(), synced));
     tasks.start_worker(PeerExchange::new(&context));

@@ -276,10 +276,10 @@ pub(crate) const NAME_LEN_MAX: usize = 64;
 /// Reads a multiaddr that ends in a peer id, and keeps it as text.
 pub(crate) fn relay(text: &str) -> ParseResult<String> {
     let text = multiaddr(text)?;
-    let named = (text.parse::<Multiaddr>().ok())
+    let has_peer_id = (text.parse::<Multiaddr>().ok())
         .and_then(|address| address.iter().last().map(|part| part.tag() == "p2p"));
     let expected = "a multiaddr that ends in the peer id of the relay, \"…/p2p/12D3Koo…\"";
-    require(text, named == Some(true), expected)
+    require(text, has_peer_id == Some(true), expected)
 }
 
 /// Reads the URL of a server that speaks HTTP.

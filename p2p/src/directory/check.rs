@@ -1,9 +1,9 @@
 //! Checks that a *segment*, a numbered batch of one member's log records, may be *folded*: applied to the *directory*,
 //! which is the cluster's state as derived from all members' logs.
 //!
-//! A *checkpoint* is a run of segments (its *parts*) that replaces all earlier ones, so a log may *jump* over a gap to
-//! it. It may be *received* but not yet folded, while parts are missing or it waits for other logs. A *fork* is two
-//! conflicting segments by one author. A revoked member's log counts only up to a segment that is called its *cut*.
+//! An ordinary segment is folded as soon as it is accepted (*received*). A *checkpoint* is a snapshot of a log in
+//! several segments (*parts*), and is folded only once all parts and the logs that it depends on are there. It replaces
+//! all earlier segments, so a node that lacks those may *jump* to it. A *fork* is two conflicting segments of one log.
 
 use std::collections::BTreeMap;
 
@@ -29,6 +29,7 @@ impl Directory {
         if self.forks.contains(&head.node) {
             return Err(SegmentRejection::ForkedEarlier);
         }
+        // The *cut* is the last segment that counts in a revoked member's log.
         if self.cut(head.node).is_some_and(|cut| head.seq > cut) {
             return Err(SegmentRejection::Revoked);
         }
@@ -83,8 +84,9 @@ impl Directory {
         Ok(())
     }
 
-    /// Checks that the records named by `segment` have been written. A checkpoint is checked only
-    /// when complete, because two checkpoints may depend on each other.
+    /// Checks the other logs that `segment` depends on. Records that it removes need only be `received`. A log that it
+    /// names in `DependsOn` must be `folded`: the author omits removals of records that this log's checkpoint drops.
+    /// A checkpoint is checked only when complete, because two checkpoints may depend on each other.
     fn check_dependencies(&self, segment: &Segment) -> Result<(), SegmentRejection> {
         if !matches!(segment.head().kind, SegmentKind::Append) {
             return Ok(());
@@ -101,12 +103,11 @@ impl Directory {
         Ok(())
     }
 
-    /// Whether the log is received up to `seq` or will never count that far. A removal of a record must wait for this.
+    /// Whether the log is received up to `seq` or will never count that far.
     pub(super) fn has_received(&self, node: NodeId, seq: u64) -> bool {
         self.next_missing_seq(node) > seq || self.will_be_void(node, seq)
     }
 
-    /// Whether the log is folded up to `seq` or will never count that far.
     pub(super) fn has_folded(&self, node: NodeId, seq: u64) -> bool {
         self.seq(node) >= seq || self.will_be_void(node, seq)
     }
@@ -116,7 +117,7 @@ impl Directory {
         self.is_void(node, seq) || self.forgotten.announced.contains(&node)
     }
 
-    /// The logs to fetch next: for each of `segments` and each waiting checkpoint, the first one that it still needs.
+    /// The logs to fetch next: for each of `segments` and each waiting checkpoint, the first needed log not received.
     pub(crate) fn awaited<'a>(&self, segments: impl Iterator<Item = &'a Segment>) -> Vec<NodeId> {
         let first_missing = |needs: &BTreeMap<NodeId, LogDependency>| {
             let missing = needs.iter().find(|(node, dependency)| {

@@ -1,11 +1,11 @@
 //! Hashes the *directory*, the cluster state that each node derives from the members' logs, so that two nodes can
-//! compare theirs. A *shard* is a 256th of its paths, a *row* is an index entry, and a *dot* is the id of a log record.
+//! compare theirs. It consists of indexes, whose entries are *rows*. Three of them are hashed in 256 *shards*.
 //!
-//! Rows refer to nodes and caches by short numbers, which differ between nodes, as does row order. Each row is thus
-//! hashed with the full ids (`name`), and the hashes are summed. This detects corruption and bugs, not crafted rows.
+//! Rows refer to nodes and caches by short local numbers, and their order differs between nodes. So each row is hashed
+//! with the full ids, which `name()` looks up, and the hashes are summed. This detects accidents, not forged rows.
 //!
-//! Nodes also have different keys. If an author has sealed (encrypted) records for a cache, which every node can see,
-//! all its rows for that cache are left out. Digests thus match regardless of keys, and reveal no sealed row.
+//! Records of a private cache are *sealed* (encrypted), so only nodes with its key have rows for them. But every node
+//! sees who has sealed records for which cache, so all leave out that author's rows for that cache, and still agree.
 
 use crate::directory::{Directory, PathRow};
 use crate::ids::CacheId;
@@ -30,16 +30,16 @@ impl Directory {
     /// holders (members that store a NAR). A `tag` is a hash shortened to 8 bytes. Scans only these rows.
     pub fn shard_digest(&self, shard: u8) -> u128 {
         let mut sum = 0u128;
-        for (cache, name) in (0..=u16::MAX).zip(&self.cache_numbers.names) {
-            let mut first = [0; 20];
-            first[0] = shard;
+        for (cache, cache_id) in (0..=u16::MAX).zip(&self.cache_numbers.names) {
+            let mut lowest_hash = [0; 20];
+            lowest_hash[0] = shard;
             let rows = self
                 .paths
-                .range_from(&PathRow::lower_bound(cache, first))
+                .range_from(&PathRow::lower_bound(cache, lowest_hash))
                 .take_while(|row| row.cache == cache && row.hash[0] == shard);
-            for row in rows.filter(|row| !self.is_sealed(row.author, name)) {
+            for row in rows.filter(|row| !self.is_sealed(row.author, cache_id)) {
                 let dot = self.dot(row.author, row.position);
-                sum = sum.wrapping_add(hash("path", (name, row.hash, dot, row.tag)));
+                sum = sum.wrapping_add(hash("path", (cache_id, row.hash, dot, row.tag)));
             }
         }
         for (cache, promises) in &self.promises {
@@ -49,6 +49,7 @@ impl Directory {
                 }
             }
         }
+        // Holders from sealed records are in a separate index, so these need no filter.
         for (tag, numbers) in self.holders.with_first_byte(shard) {
             for number in numbers {
                 let node = self.nodes.name(number);
@@ -63,8 +64,8 @@ impl Directory {
         author.is_some_and(|author| author.derived.sealed_caches.contains(cache))
     }
 
-    /// Sums the hashes of the rows outside the shards. Each loop covers one index. In a row, `author` and `position`
-    /// locate a log record, and `by` is the node that reported the removal or the upload to the S3 bucket.
+    /// Sums the hashes of all other indexes, with one loop for each. `dot` turns a row's `author` and `position` into
+    /// the id of the log record that it refers to. `by` is the node that reported a removal or an upload to the bucket.
     fn unsharded_sum(&self) -> u128 {
         let name = |number: &u32| self.nodes.name(*number);
         let mut sum = 0u128;
@@ -110,7 +111,7 @@ impl Directory {
         for ((id, author), at) in &self.revoked_tokens {
             add(hash("revoked token", (id, name(author), at)));
         }
-        // The `rank` of a signed statement is its version and hash, and its carriers are the logs that contain it.
+        // These are signed statements. A `rank` is one's version and hash, and `carriers` are the logs that contain it.
         for (node, rank, _) in self.members.iter() {
             add(hash("member", (node, rank)));
         }
@@ -124,7 +125,7 @@ impl Directory {
                 }
             }
         }
-        // A grant gives a member a cache's key, and a pin keeps a path from expiring. Ended CI jobs are `forgotten`.
+        // A grant gives a member a cache's key, and a pin keeps a path from expiring.
         for (subject, rank, _) in self.grants.iter() {
             add(hash("grant", (subject, rank)));
         }
@@ -137,6 +138,7 @@ impl Directory {
         for (node, _) in self.forks.iter() {
             add(hash("fork", node));
         }
+        // These are the ended CI jobs whose logs were dropped.
         for node in self.forgotten.nodes() {
             add(hash("forgotten", node));
         }

@@ -1,10 +1,9 @@
 //! Decides when the log of a CI job may be dropped. Each job joins as a short-lived member with a log of its own, which
-//! every node would otherwise keep for ever. A log is a series of *segments* (batches of records), and the *directory*
-//! indexes all logs. A *dot* is a record's id, a *live* record still has an effect, and a *keeper* writes the bucket.
+//! every node would otherwise keep for ever. A log is a series of numbered *segments* (batches of records).
 //!
-//! An administrator, the *heir*, writes a *repeat* (a copy) of each live record of the job to its own log. The job's
-//! log is dropped only when all are there, so it stays while a live record cannot be repeated with the same effect.
-//! A *removal* ends the records that it names. A *tombstone* has a path's removal time, and ends older pushes' repeats.
+//! A record is *live* while it has an effect, and that effect must outlast the log. So an administrator, the *heir*,
+//! first writes a *repeat* (a copy) of each live record to its own log. If a record cannot be repeated with the same
+//! effect, the log stays. A *dot* is a record's id, and a *removal* is a record that cancels others by their dots.
 
 use std::time::Duration;
 
@@ -50,7 +49,7 @@ impl Directory {
                     && self.gone_since(job.node, now).is_some();
                 let is_complete =
                     self.left_at(job.node).is_some() || oldest_heartbeat > Some(job.not_after);
-                // A keeper's log stays: its certificate is needed to accept its signed list of uploads in the bucket.
+                // The log of a keeper (a writer of the S3 bucket) stays: its certificate verifies its list of uploads.
                 // Any job with `rights` may have been one, since these replace the role in its certificate.
                 let may_be_keeper = job.role == Role::Keeper || self.rights(job.node).is_some();
                 has_ended && is_complete && !may_be_keeper
@@ -90,24 +89,25 @@ impl Directory {
         job: NodeId,
         repeats: &mut CiRecordsToCopy,
     ) -> Result<bool, LogError> {
+        // A repeat counts only if its author may write the cache. Also, every stored segment must have been applied.
         let may_write_all = self
             .member(heir)
             .is_some_and(|heir| Scopes::all().is_within(&heir.scopes));
         if !may_write_all || heir == job || log.last_seq(job) != self.seq(job) {
             return Ok(false);
         }
-        // A log whose start was replaced by a snapshot stays: others may depend on that, and older programs await it.
+        // A log that starts with a snapshot stays: other logs may name that as a prerequisite for applying them.
         if self.first_needed_seq(job) > 1 {
             return Ok(false);
         }
-        let (Some(heir), Some(number)) = (self.nodes.number(&heir), self.nodes.number(&job)) else {
+        let (Some(heir), Some(author)) = (self.nodes.number(&heir), self.nodes.number(&job)) else {
             return Ok(false);
         };
         let mut review = JobLogDropCheck {
             directory: self,
             log,
             heir,
-            job: number,
+            job: author,
             repeats,
         };
         let mut has_all = true;
@@ -115,7 +115,7 @@ impl Directory {
             let damaged = || LogError::damaged(job, seq);
             let segment = log.segment(job, seq)?.ok_or_else(damaged)?;
             for entry in segment.entries() {
-                let opened = self.decode_record(number, &entry.record);
+                let opened = self.decode_record(author, &entry.record);
                 has_all &= match (opened.record, RecordPosition::of(&entry.dot(job))) {
                     (Some(record), Some(position)) => review.may_drop(position, record)?,
                     // An unreadable record may go only if it is sealed (encrypted) for a permanently revoked cache.
@@ -126,9 +126,9 @@ impl Directory {
         Ok(has_all)
     }
 
-    /// Builds one record that can replace all live records of a path, with their latest times. `None` if they differ,
-    /// since a new author could change which one is served, or if one is *stale*: it repeats a removed push, or is in
-    /// *quarantine* (banned as bad). `None` too if the path has a tombstone since its push, which would end the repeat.
+    /// Builds one record to replace all live records of a path, with their latest times. `None` if they differ, since a
+    /// new author could change which one is served. Also `None` if the path was banned as bad (*quarantined*) or was
+    /// removed after its push, since a repeat must not bring such a path back.
     pub fn merged_path_record<L: LogStore>(
         &self,
         log: &L,
@@ -158,6 +158,7 @@ impl Directory {
         if self.removed_since(cache, hash, pushed_at).is_some() {
             return Ok(None);
         }
+        // The result carries the time of the push, and does not depend on earlier records (`renews`), which may go.
         repeat.origin = OriginalPush::Repeat(pushed_at);
         repeat.renews.clear();
         self.fill_in_pushers(log, &mut repeat)?;
@@ -237,7 +238,8 @@ impl<L: LogStore> JobLogDropCheck<'_, L> {
         Some(directory.live_cache(cache).is_some() && directory.was_ever_writer(job, name))
     }
 
-    /// A path record may go if it is superseded or removed, or if the heir has one that says at least as much.
+    /// A path record may go if it is superseded or removed (not `is_published`), or if the heir's own record has the
+    /// same contents, times that are no earlier, and still credits the job if that was among the first to push it.
     fn may_drop_path(
         &mut self,
         position: RecordPosition,
@@ -314,7 +316,7 @@ impl<L: LogStore> JobLogDropCheck<'_, L> {
         false
     }
 
-    /// A tombstone is repeated unless the heir has one with the same reason that is as recent.
+    /// A *tombstone* says when and why a path was removed. It is repeated unless the heir has an equal or later one.
     fn may_drop_tombstones(&mut self, mut tombstones: TombstoneRecord) -> bool {
         let TombstoneRecord {
             cache, reason, at, ..
@@ -333,7 +335,7 @@ impl<L: LogStore> JobLogDropCheck<'_, L> {
     }
 
     /// A removal of another log's records must be repeated, or they would come back when the job's log is dropped. That
-    /// is needless if the heir has removed them for a reason as strong, or they are *void*, as after a revocation.
+    /// is needless if the heir has removed them for a reason as strong, or a revocation or fork has made them *void*.
     fn may_drop_removals(
         &mut self,
         dots: Vec<RecordId>,
@@ -351,7 +353,7 @@ impl<L: LogStore> JobLogDropCheck<'_, L> {
             if is_inherited || author == self.job || directory.is_void(dot.node, dot.seq) {
                 continue;
             }
-            let counts = match directory.open_dot(&dot, self.log)? {
+            let has_effect = match directory.open_dot(&dot, self.log)? {
                 Some(opened) => {
                     let cache = opened.record.as_ref().and_then(written_cache);
                     cache.and_then(|cache| self.counts_in(cache))
@@ -360,7 +362,7 @@ impl<L: LogStore> JobLogDropCheck<'_, L> {
                 None if directory.liveness(self.log, dot)?.is_dead() => Some(true),
                 None => None,
             };
-            match counts {
+            match has_effect {
                 Some(true) => missing.push(dot),
                 Some(false) => {}
                 None => return Ok(false),
@@ -397,6 +399,6 @@ fn is_same_version(one: &PathRecord, other: &PathRecord) -> bool {
         && one.info.references == other.info.references
 }
 
-/// How long a log outlasts its certificate. Clocks differ, and under a retention of 30 days the job's
-/// unused paths have expired by then.
+/// How long a log outlasts its certificate, which lasts up to 30 days. This allows for clock skew, and lets the job's
+/// unused paths expire first if their cache keeps them for 30 days, so that they need no repeats.
 const LOG_GRACE_PERIOD: Duration = Duration::from_secs(2 * 24 * 60 * 60);

@@ -165,7 +165,7 @@ impl Directory {
         self.revocations_of(subject).next().is_some()
     }
 
-    /// All known revocations, by subject.
+    /// All known revocations, ordered by their subject: the revoked node, invitation or cache.
     pub fn revocations(&self) -> impl Iterator<Item = &Signed<Revocation>> {
         self.revocations.iter().map(|(_, revocation)| revocation)
     }
@@ -197,7 +197,7 @@ impl Directory {
     }
 
     /// The configuration to publish next if a cache was changed concurrently: all changes merged, with a new version.
-    /// That version also makes the holders of the owner key send the resulting signing key to the members again.
+    /// Holders of the owner key react to that version by sending the members the signing key that has won the merge.
     pub fn merged_cache(&self, cache: CacheId) -> Option<CacheConfig> {
         let mut configs = self.configs(cache).map(|carried| carried.value.value());
         let newest = configs.next()?;
@@ -218,7 +218,7 @@ impl Directory {
             .max_by_key(|required| required.rank())
     }
 
-    /// Whether a cache belongs to a tenant (a user outside the team). This too may be in an earlier configuration.
+    /// Whether a cache belongs to a tenant (a user outside the team). It is searched for like the required keys.
     pub fn tenant_mark(&self, cache: CacheId) -> Option<TenantOwnershipFlag> {
         self.configs(cache)
             .filter_map(|carried| carried.value.value().tenant)
@@ -271,8 +271,8 @@ impl Directory {
     }
 }
 
-/// Whether `other` is a concurrent change that `newest` does not include yet. That is always so if their versions are
-/// equal, unless one is from an older release: it lacks the `history` (when each key was valid) needed to merge keys.
+/// Whether merging `other` would change `newest`, or the two tie on their version, which a new version must settle. A
+/// tie is ignored if one is from an older release, which writes no `history` (when each key was valid) to merge by.
 pub(super) fn is_unmerged(other: &CacheConfig, newest: &CacheConfig) -> bool {
     let mut merged = newest.clone();
     merged.merge(other);

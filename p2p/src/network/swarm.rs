@@ -1,9 +1,9 @@
 //! The task that owns the libp2p swarm, and so all connections. It turns libp2p events into network events, and
 //! commands into libp2p calls.
 //!
-//! It never blocks: no disk I/O, no hashing beyond one message, no waiting on a full queue. The *dialer* decides whom
-//! to dial and when. A *circuit* is a connection through a relaying peer, at which its target has a *reservation*. A
-//! *bulk* stream carries NAR chunks. If the node is slow, `to_node.send` keeps an event, and `to_node.offer` drops it.
+//! It never blocks: no disk I/O, no hashing beyond one message, no waiting on a full queue. `to_node` is the queue to
+//! the rest of this process; if it is full, `send` keeps an event for later and `offer` drops it. The *dialer* decides
+//! whom to dial and when. A *circuit* is a connection through a relaying peer, at which its target has a *reservation*.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, Instant, SystemTime};
@@ -43,7 +43,7 @@ mod on_demand; // Connects to the members of a large cluster only while they are
 mod peers; // Records each connected peer, and picks its best connection.
 pub(crate) mod rate_limit; // Detects floods.
 mod relays; // Opens circuits, and helps with hole punching.
-mod requests; // Sends and receives requests, and opens bulk streams.
+mod requests; // Sends and receives requests, and opens *bulk* streams, which carry NAR chunks.
 mod reservation; // Stores the state of one reservation.
 mod reserving; // Keeps a reservation with each relaying peer.
 mod resolve; // Resolves host names.
@@ -83,11 +83,11 @@ pub(crate) struct SwarmTask<'a> {
     lookups: FuturesUnordered<BoxFuture<'static, (DialAttempt, Vec<Multiaddr>)>>,
     /// Our requests that wait for a response, and when they were sent.
     requests: HashMap<OutboundRequestId, (OutboundControlRequest, Instant)>,
-    /// Peers' requests that wait for the node.
+    /// Peers' requests that wait for this process to respond.
     replies: FuturesUnordered<BoxFuture<'static, (ResponseChannel<Bytes>, Option<Bytes>)>>,
     /// When the dialer has something to do.
     wake_at: Option<Instant>,
-    /// When far peers are next probed at their addresses in this machine's networks.
+    /// When to check next whether peers with a long round trip are reachable on a local network.
     probe_nearer_at: Instant,
     /// Both clocks at the last tick.
     clocks: (Instant, SystemTime),
@@ -223,6 +223,7 @@ impl<'a> SwarmTask<'a> {
         }
     }
 
+    /// Returns `Some` only if the task must end. Each `?` just skips an event about an unknown peer or attempt.
     fn on_swarm_event(&mut self, event: SwarmEvent<BehaviourEvent>) -> Option<SwarmExit> {
         match event {
             SwarmEvent::Behaviour(event) => self.on_behaviour_event(event)?,
@@ -304,7 +305,6 @@ impl<'a> SwarmTask<'a> {
                 return Some(SwarmExit::Broken);
             }
             SwarmEvent::ListenerError { error, .. } => tracing::warn!(%error, "listener failed"),
-            // Events about pending attempts and candidate addresses need no action.
             _ => {}
         }
         None
@@ -356,7 +356,6 @@ impl<'a> SwarmTask<'a> {
                 ..
             }) => self.on_reserved(NodeId::from_peer_id(&relay_peer_id)?)?,
             BehaviourEvent::Punch(event) => self.on_punch(&event),
-            // Subscriptions and sent identifications need no action.
             _ => {}
         }
         Some(())
@@ -482,8 +481,8 @@ impl<'a> SwarmTask<'a> {
         if let Some(peer) = node.peer_id() {
             self.swarm.behaviour_mut().blocked.block_peer(peer);
         }
-        if let Some(other) = self.state.ban(node, time, why) {
-            self.lift_ban(other);
+        if let Some(displaced) = self.state.ban(node, time, why) {
+            self.lift_ban(displaced);
         }
     }
 

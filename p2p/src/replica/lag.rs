@@ -1,7 +1,6 @@
 //! Estimates how many log segments this node is behind each peer, and each peer behind this node. Every member copies
 //! every member's log of numbered segments. A *session* is one comparison of logs with a peer, and a log's *tip* is its
-//! last segment. `directory.seq` is the last applied segment of a log. The log of an ended CI job is *forgotten*: all
-//! members drop it, so it never counts as missing.
+//! last segment. `directory.seq` is the last applied one. All members drop (*forget*) the logs of ended CI jobs.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +17,7 @@ impl<L: LogStore> Replica<L> {
         let directory = &self.directory;
         let is_ahead = |author, seq| seq > directory.seq(author) && !directory.is_forgotten(author);
         let tips = known.tips.iter();
-        // Counts from the first segment not yet received to the tip, inclusive. Some are received but not yet applied.
+        // Counts the segments not yet received. A log that is all received but not yet applied still counts as 1.
         let behind = tips
             .filter(|(author, seq)| is_ahead(**author, **seq))
             .map(|(author, seq)| seq.saturating_sub(directory.next_missing_seq(*author)) + 1);
@@ -54,7 +53,7 @@ impl<L: LogStore> Replica<L> {
         self.sync.has_new_from_bucket
     }
 
-    /// Schedules a session with a peer. It saves the request counter, so that a session begun earlier does not count.
+    /// Schedules a session with a peer. Saves the id of the last request sent, so that earlier sessions do not count.
     pub fn request_comparison(&mut self, peer: NodeId) {
         self.sync.requested.insert(peer, self.sync.next_id);
         self.sync.sync_soon(peer);
@@ -89,8 +88,8 @@ impl<L: LogStore> Replica<L> {
         if let Some(known) = self.lags.get_mut(&peer)
             && (known.tips.len() < TIPS_MAX || known.tips.contains_key(&author))
         {
-            let end = known.tips.entry(author).or_default();
-            *end = seq.max(*end);
+            let tip = known.tips.entry(author).or_default();
+            *tip = seq.max(*tip);
         }
     }
 
@@ -100,8 +99,8 @@ impl<L: LogStore> Replica<L> {
         let theirs: BTreeMap<NodeId, u64> = theirs.iter().map(|tip| (tip.node, tip.seq)).collect();
         let (mine, _) = tips_in_groups(&self.directory.tips(), groups);
         let peer_missing = mine.iter().map(|tip| {
-            let end = theirs.get(&tip.node).copied().unwrap_or(0);
-            tip.seq.saturating_sub(end)
+            let their_seq = theirs.get(&tip.node).copied().unwrap_or(0);
+            tip.seq.saturating_sub(their_seq)
         });
         if let Some(known) = self.lags.get_mut(&peer) {
             known.peer_missing = peer_missing.fold(known.peer_missing, u64::saturating_add);

@@ -1,5 +1,6 @@
 //! One *upstream*, an external binary cache: the requests for its narinfos and its `nix-cache-info`, and its health.
-//! That includes a *circuit breaker*, which opens after failures and then pauses the requests for a while.
+//! It is *failing* if the last request failed. A timeout or several failures open a *circuit breaker*, which pauses the
+//! requests. It is *healthy* unless paused or not answering like a cache, and *dead* if paused and not merely slow.
 
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicI32, Ordering};
@@ -34,7 +35,7 @@ pub(super) struct UpstreamServer {
     pub(super) health: Mutex<UpstreamHealth>,
     pub(super) metrics: UpstreamMetrics,
     pub(super) has_logged_untrusted: AtomicBool,
-    /// Whether clients wait for this upstream's narinfos. If not, a timeout delays nobody and starts no long pause.
+    /// Whether clients wait for its narinfos. If not, a timeout counts as an `Immediate` failure, with no long pause.
     pub(super) delays_lookups: bool,
 }
 
@@ -130,7 +131,7 @@ impl UpstreamServer {
         }
     }
 
-    /// Records an error without affecting the breaker.
+    /// Records an error without affecting the health.
     pub(super) fn record_anomaly(&self, fault: &str) {
         self.metrics.errors.inc();
         tracing::info!(url = %self.config.url, fault, "unexpected upstream behaviour");
@@ -220,7 +221,7 @@ impl UpstreamServer {
                 }
             };
             self.record_anomaly(&format!("a lookup is tried again: {}", chain(&error)));
-            query.postpone(Instant::now() + pause);
+            query.postpone(Instant::now() + pause); // Keeps the clients waiting for the retry.
             sleep(pause).await;
         }
     }
@@ -235,7 +236,7 @@ impl UpstreamServer {
         reply.await
     }
 
-    /// Returns whether the status may mean a refused login. An upstream that is an attic-node responds 404 to that.
+    /// Returns whether the status may mean a refused login. S3 responds 403 to that, and an attic-node 404.
     fn may_be_refusal(&self, error: &FetchError) -> bool {
         match error.status() {
             Some(403) => true,

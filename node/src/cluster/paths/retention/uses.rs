@@ -76,7 +76,7 @@ impl PathRetention {
     }
 
     /// Announces the local reads that extend a path's known lifetime, for the shared caches that `is_due` selects. It
-    /// also saves when it first saw each retention period: a new one applies only after members could announce reads.
+    /// also saves when it first saw each period, since expiry under a new one waits for members to announce reads.
     ///
     /// **Errors**: the store or a log fails. Records that were already appended stay published.
     pub(crate) fn announce_touches(
@@ -215,8 +215,8 @@ impl PathRetention {
         if reason == RetentionReason::Pin && self.local.store.pins(&cache.name)?.is_empty() {
             return Ok(false);
         }
-        // One scan of the store is cached for many calls, as the set of pinned paths for `Pin` and of unused paths for
-        // `Use`. A path that was stored after the scan is in neither set, and so counts as used but not as pinned.
+        // One scan of the store serves many calls. Its set lists the pinned paths for `Pin`, but the unused ones for
+        // `Use`, so that a path stored after the scan, which no set lists, counts as used but not as pinned.
         let is_needed =
             |paths: &HashSet<_>| paths.contains(hash) == (reason == RetentionReason::Pin);
         let mut path_sets = self.cached_path_sets.lock();
@@ -225,10 +225,10 @@ impl PathRetention {
             return Ok(is_needed(paths));
         }
         let before = match (reason, retention_period(&self.local, cache)) {
-            // No time is added for the delay of touches, because announcing a needed path again also announces its use.
+            // The period needs no margin for late touches, since the record that restores a path also has its last use.
             (RetentionReason::Use, Some(period)) => unix_now().saturating_sub(period.as_secs()),
             (RetentionReason::Use, None) => 0,
-            // No use is that late, so only pinned paths and those in use right now do not count as unused.
+            // Every use is before this time, so the scan reports all paths but those pinned or in use right now.
             (RetentionReason::Pin, _) => u64::MAX,
         };
         let scope = cache.settings.scope();
@@ -255,7 +255,7 @@ impl PathRetention {
     }
 }
 
-/// Returns the minimum gap between published uses of a path. It is between an hour and a day, to limit log growth, but
+/// Returns the minimum gap between announced uses of a path. It is between an hour and a day, to limit log growth, but
 /// at most half the period.
 pub(crate) fn touch_interval(period: Duration) -> Duration {
     (period / 8).clamp(HOUR, 24 * HOUR).min(period / 2)
@@ -275,5 +275,5 @@ pub(crate) const HOUR: Duration = Duration::from_secs(60 * 60);
 const PATH_SET_TTL: Duration = Duration::from_secs(5);
 const EXPIRED_PER_RECORD: usize = 64;
 const TOUCHED_PER_RECORD: usize = 512;
-/// At most this many unpublished uses of paths that are not stored are kept in memory.
+/// At most this many unannounced uses of paths that are not stored are kept in memory.
 const UNSTORED_MAX: usize = 1 << 18;
