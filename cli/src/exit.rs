@@ -48,7 +48,7 @@ pub(crate) enum CliError {
         cause: String,
         hint: String,
     },
-    /// This machine's Nix cannot be made to call the build hook.
+    /// This machine's Nix cannot be made to call the build hook that keeps two members from building the same thing.
     #[error("building once cannot be turned on: {0}")]
     BuildOnceUnsupported(String),
     /// The node tells an automatic push to wait, for this reason.
@@ -108,7 +108,7 @@ pub(crate) enum CliError {
     /// No peer goes by this name, or several do.
     #[error("{0}")]
     PeerNotIdentified(String),
-    /// The command of `exec` failed.
+    /// The command that `attic-node exec` ran has failed, with this exit code.
     #[error("the command exited with {0}")]
     Command(u8),
     #[error("interrupted")]

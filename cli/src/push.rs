@@ -4,8 +4,8 @@
 //! [`PlannedPush::make`] learns from the node which paths are missing, and decides for each whether to send it.
 //! [`PlannedPush::push`] uploads them and reports progress to a [`PushObserver`]. A NAR is read once, in windows of a
 //! few MiB. Each window is chunked, hashed, checked against the node, compressed and sent while the next is read. The
-//! node verifies every hash. For a chunk that the node has already, the client proves that it has the bytes too. The
-//! plan opens a *session* on the node, which keeps the uploaded chunks until their paths are committed.
+//! node verifies every hash. To skip a chunk, the client proves that it has the bytes, or a hash alone would unlock
+//! private data. The plan opens a *session* on the node, which keeps uploaded chunks until their paths are committed.
 //!
 //! | module | purpose |
 //! |---|---|
@@ -159,7 +159,6 @@ pub enum PushError {
 pub struct PlannedPush {
     pub(crate) client: Client,
     pub(crate) cache: CacheName,
-    /// The node's response to the plan request.
     reply: PushPlanReply,
     params: ChunkerParams,
     paths: Vec<PlannedPushPath>,
@@ -233,7 +232,6 @@ impl PlannedPush {
         let Some(left) = plan.reply.quota_left.filter(|left| needed > *left) else {
             return Ok(plan);
         };
-        // If this fails, the session expires on its own.
         let _ = plan.abandon().await;
         Err(PushError::Quota {
             cache: cache.clone(),
@@ -313,7 +311,7 @@ impl PlannedPush {
         self.reply.is_private
     }
 
-    /// The paths that the cache has after this push, if it is private.
+    /// The paths of the plan that the cache has after this push. The list is empty unless the cache is private.
     pub(crate) fn private_paths(&self) -> Vec<StorePathHash> {
         if !self.reply.is_private {
             return Vec::new();
@@ -368,9 +366,7 @@ impl PlannedPush {
         &self.paths
     }
 
-    /// Discards the plan and ends its session.
-    ///
-    /// **Errors**: the request failed; the session then expires on its own.
+    /// Discards the plan and ends its session. If that request fails, the session expires on its own.
     pub async fn abandon(self) -> Result<(), PushError> {
         match &self.reply.session {
             Some(session) => Ok(self.client.end_session(&session.id).await?),

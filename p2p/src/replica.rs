@@ -3,8 +3,8 @@
 //! Each member writes its changes as *records* into its own log, in signed and numbered batches called *segments*. The
 //! *directory* is the cluster's state. To *fold* a segment is to apply its records to it, and a *refold* rebuilds it
 //! from all logs. A *checkpoint* restates a log's live records, which a *scan* finds, and replaces its earlier
-//! segments. The log of an ended CI job is *forgotten*: all members drop it. The *bucket* is S3 storage that has a copy
-//! of the logs, so that they survive the loss of all nodes.
+//! segments. A CI job is a temporary member. After it ends, a `Forget` record makes all members drop its log, which is
+//! then *forgotten*. The *bucket* is S3 storage that has a copy of the logs, so that they survive losing all nodes.
 //!
 //! The replica uses no clock, randomness or network: [`Replica::handle`] takes an event and returns actions. It writes
 //! to its [`LogStore`] directly, because every folded segment must be stored.
@@ -116,7 +116,7 @@ pub struct ReplicaSetup<L> {
     pub certificate: Signed<Certificate>,
     /// Decrypts the records of private caches.
     pub unseal: Arc<dyn RecordUnsealer>,
-    /// The stored segments.
+    /// The storage for the segments of all members' logs.
     pub log: L,
     /// Maximum bytes of one node's log. Doubled while a checkpoint is arriving.
     pub log_len_max: u64,
@@ -254,14 +254,13 @@ impl ReplicaBacklog {
 enum LogWritability {
     /// Not yet: peers may have later segments of the log.
     Starting {
-        /// When the wait began.
+        /// When the start timeout began. With `None`, `update_phase` begins it.
         since: Option<UnixMillis>,
         /// The log's highest known segment, from the disk or from peers.
         known_end: u64,
         /// Whether the disk lost a part.
         damaged: bool,
     },
-    /// The log is writable.
     Running,
     /// Never again: this node's log was forked or dropped.
     Retired,
@@ -310,9 +309,9 @@ impl<L: LogStore> Replica<L> {
         self.phase = LogWritability::Running;
     }
 
-    /// Declares that this node is *joining*: it has never caught up with its cluster. Only syncs with peers that have
-    /// caught up then count. The node writes nothing until such a peer has replied, because it may have been a member
-    /// before, with a log that it has lost.
+    /// Declares that this node is *joining*: it has never fetched all logs of its cluster. That lasts until it has
+    /// synced with a peer that is not joining itself. The node writes nothing until such a peer has replied, because
+    /// it may have been a member before, with a log that it has lost.
     pub fn start_as_newcomer(&mut self) {
         self.is_newcomer = true;
     }
@@ -434,7 +433,7 @@ impl<L: LogStore> Replica<L> {
         self.send_receipts();
         self.run_repair(now);
         self.start_sessions(now);
-        let writing = match self.phase {
+        let write_at = match self.phase {
             LogWritability::Starting { since, damaged, .. } if !damaged => {
                 since.and_then(|since| Some(since.plus(self.start_timeout()?)))
             }
@@ -444,7 +443,7 @@ impl<L: LogStore> Replica<L> {
             }
         };
         let repair = self.repair.next_wake(self.sync.has_peers());
-        let wakes = [writing, self.sync.next_wake(), repair];
+        let wakes = [write_at, self.sync.next_wake(), repair];
         let next = wakes.into_iter().flatten().min();
         if next != self.wake {
             self.actions.extend(next.map(ReplicaAction::Wake));
@@ -504,7 +503,7 @@ impl<L: LogStore> Replica<L> {
         }
     }
 
-    /// Records a peer's tip for this node's log. If that is ahead, writing is put off, unless it has already begun.
+    /// Records a peer's tip for this node's log. If that is ahead, writing waits, unless a segment is written already.
     fn record_own_tip(&mut self, now: UnixMillis, seq: u64) {
         let is_ahead = seq > self.directory.seq(self.me);
         match &mut self.phase {
@@ -580,8 +579,8 @@ impl<L: LogStore> Replica<L> {
         !self.queue.has_capacity() || len + queued_bytes >= self.log_len_max / 8 * 7
     }
 
-    /// Queues the *uncarried* records, so that other members learn them: the fork proofs, revocations and lists of
-    /// ended CI jobs that this node knows, but that no valid log contains.
+    /// Queues the *uncarried* records, so that other members learn them: fork proofs, revocations and `Forget` records
+    /// that are in no valid log, because this node has detected them itself, or their only log no longer counts.
     fn publish_uncarried(&mut self, now: UnixMillis) {
         if self.queue.bytes == 0 {
             for record in self.directory.uncarried_records() {
@@ -724,8 +723,8 @@ impl<L: LogStore> Replica<L> {
         }
     }
 
-    /// Reads a segment ahead of its turn, for records that drop the logs of ended CI jobs. Those logs will never
-    /// arrive, so the segments that wait for them are folded now.
+    /// Looks for `Forget` records in a segment before it is folded. The logs that they name will never arrive, so the
+    /// segments that wait for those logs are folded now. They may be the very ones that this segment has to follow.
     fn preview_forgets(&mut self, bytes: Bytes) {
         let Ok(segment) = Segment::decode(bytes) else {
             return;

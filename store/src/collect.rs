@@ -6,7 +6,7 @@
 //!
 //! 1. **Evict** (only near the size cap) the least recently used paths, referrers before their references. Pinned
 //!    closures and guarded paths ([`Store::set_eviction_guard`]) are exempt, and existing garbage counts as freed.
-//! 2. **Drop** unreferenced NARs: at once if a path was published with them, otherwise after the upload grace period.
+//! 2. **Drop** unreferenced NARs: at once if a path was *published* (added) with them, else after the grace period.
 //! 3. **Condemn** (close to new leases) the packs with enough dead bytes, unless a lease needs the whole pack. *Then*
 //!    re-read the live and leased data, so concurrent lookups and publishes are not missed ([`crate::lease`]).
 //! 4. **Rewrite**: copy live records into a new pack, make it durable, delete the old pack.
@@ -267,7 +267,7 @@ impl StoreInner {
         }
     }
 
-    /// Frees garbage, then evicts until the target is reached or eviction stops freeing space.
+    /// Makes room for `len` more bytes: frees garbage, then evicts until the target is reached or that frees nothing.
     ///
     /// Garbage in packs being written or read can only be freed later. It counts as freed, so that no path is evicted
     /// in its place, unless the store is so close to its cap that it cannot wait. Disk usage never exceeds the cap.
@@ -462,9 +462,9 @@ impl StoreInner {
             .map(|(cache, hash, _)| (cache, hash))
             .collect();
         let index = self.index()?;
-        let mut pinned = HashSet::new();
-        for_each_referenced(&index, &evictable, |nar, _| _ = pinned.insert(nar))?;
-        pinned.iter().try_fold(0, |sum, nar| {
+        let mut protected = HashSet::new();
+        for_each_referenced(&index, &evictable, |nar, _| _ = protected.insert(nar))?;
+        protected.iter().try_fold(0, |sum, nar| {
             Ok(sum + index.nar(nar)?.map_or(0, |row| row.file_size))
         })
     }
@@ -580,9 +580,8 @@ struct UnreferencedNarScan {
     rows: LiveHashSet,
 }
 
-/// The outcome of `clear_garbage`, in bytes.
+/// The outcome of `clear_garbage`, in bytes. `deferred_garbage` is left in packs that are in use.
 struct GarbagePassResult {
-    /// Garbage bytes left in packs that are in use.
     deferred_garbage: u64,
     freed: u64,
 }

@@ -1,10 +1,10 @@
 //! `doctor PATH`: finds out why Nix would build a path instead of fetching it from the node.
 //!
-//! The node *serves* a path if Nix can fetch it there. A member *offers* a path straight from its Nix store, without a
-//! push; a *holder* stores a pushed copy. Each cache returns a [`PathDiagnosis`], with the offers of the node's machine
-//! (`own_store`) and of the members (`stores`). *Findings* are the lines printed as passed checks. *Here* means in the
-//! local Nix store. Reading a path *renews* it, which delays its expiry, so a dry run avoids that. A path is *withheld*
-//! if a Nix store has it but does not offer it. A *guest* is a local user who reaches the node without a token.
+//! The node *serves* a path if Nix can fetch it there. The path was either pushed, or a member of the cluster *offers*
+//! it straight from its Nix store. A store that has a path but does not offer it *withholds* it. Each cache returns a
+//! [`PathDiagnosis`], with the offers of the node's machine (`own_store`) and of the other members (`stores`).
+//!
+//! Fetching a path or its narinfo *renews* it, which delays its expiry, so `--dry-run` fetches neither.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -38,7 +38,7 @@ use crate::nix::{LocalPath, LocalStore, QueryExtent};
 use crate::path_filter::{explain, explain_no_package};
 use crate::show::own_builds;
 
-/// Explains one path. `client` reaches the node as Nix does; `viewer` gets diagnoses, as a guest if it has no token.
+/// Explains one path. `client` reaches the node as Nix does. `viewer` gets diagnoses, as a *guest* if it has no token.
 /// `shell` says how the user runs this program, for the commands in hints. `settings` are those of the local Nix.
 pub(crate) struct PathDiagnoser<'a> {
     pub(crate) shell: &'a ShellContext,
@@ -76,7 +76,7 @@ impl RequestedPath {
 }
 
 impl<'a> PathDiagnoser<'a> {
-    /// Returns the findings and the problems for all paths that `requested` stands for.
+    /// Returns the *findings* (lines printed as passed checks) and problems for all paths that `requested` stands for.
     pub(crate) async fn explain_all(
         &self,
         requested: &RequestedPath,
@@ -100,7 +100,8 @@ impl<'a> PathDiagnoser<'a> {
             }
             findings.extend(more_findings);
         }
-        // Nix's dry run on the outputs would report as missing the sources that the derivation supplies.
+        // Nix's dry run is skipped if the cache lacks sources that the user's derivation supplies. It is given only
+        // the outputs, so it would wrongly report those sources as missing.
         let needs_sources = |problem: &Problem| problem.title == NEEDS_SOURCES;
         let supplies_sources = is_derivation(&requested.path) && problems.iter().any(needs_sources);
         if let Some(settings) = self.settings
@@ -253,6 +254,7 @@ impl<'a> PathDiagnoser<'a> {
             let title = format!("Nix does not ask \"{}\"", cache.name);
             problems.push(Error.of(title, "", enable_cache_hint(cache, &substituter)));
         }
+        // A path that is here may have been built here, which a notice explains. Any other is one for Nix to fetch.
         if served.was_pushed_here_first && is_here(path) && self.client.is_on_this_machine() {
             problems.push(history::pushed_here_first(path));
             problems.extend(history::same_name_notices(self.viewer, self.caches, path).await);
@@ -277,7 +279,7 @@ impl<'a> PathDiagnoser<'a> {
                  proxy (`pull-through.proxy`) and certificates (SSL_CERT_FILE).",
             ));
         }
-        // The node hides the pushers from an outsider who has logged in, so they are not reported as unknown.
+        // After `attic-node login` to a remote node, an empty list may mean that the pushers are hidden, not unknown.
         if !(self.client.is_from_login() && served.pushers.is_empty()) {
             findings.extend(history::push_lines(&served));
         }
@@ -309,7 +311,7 @@ impl<'a> PathDiagnoser<'a> {
         let mut diagnoses = Vec::new();
         for cache in self.caches {
             let mut diagnosis = match self.viewer.diagnosis(&cache.name, path.hash()).await {
-                // A user without rights can still read a public cache's narinfo, but that renews the path.
+                // A user who gets no diagnosis can still read a public cache's narinfo, but that renews the path.
                 Err(error)
                     if !self.dry_run
                         && (error.is(ErrorKind::Forbidden)
@@ -328,7 +330,7 @@ impl<'a> PathDiagnoser<'a> {
                 None => diagnoses.push(diagnosis),
             }
         }
-        // A guest is not told that the store has the path, so the local files have to show that.
+        // A local user without a token is not told that the store has the path, so the local files have to show that.
         if is_here(path) && self.is_guest_of_unshared_store().await {
             for diagnosis in &mut diagnoses {
                 diagnosis.own_store = PathOfferStatus::NotShared;
@@ -397,7 +399,7 @@ impl<'a> PathDiagnoser<'a> {
         &self,
         path: &StorePath,
         diagnoses: &[PathDiagnosis],
-        is_queued: bool,
+        awaits_push: bool,
     ) -> Result<Option<Problem>> {
         let packages_only = push_filter().packages_only
             || (self.client.is_on_this_machine()
@@ -411,7 +413,7 @@ impl<'a> PathDiagnoser<'a> {
             return Ok(None);
         };
         // An empty output, such as the result of a test, is pushed although it is not a package.
-        if attributes.is_empty && is_queued {
+        if attributes.is_empty && awaits_push {
             return Ok(None);
         }
         let cache = pusher_cache().or_else(|| Some(self.caches.first()?.name.clone()));
@@ -658,7 +660,7 @@ fn not_served_to_this_client(path: &StorePath) -> Problem {
 /// The problems of a requested path that no cache serves.
 fn why_not_offered(path: &StorePath, diagnoses: &[PathDiagnosis]) -> Vec<Problem> {
     let mut problems = causes(path.name(), diagnoses);
-    // Add "Nobody offers" if all known causes are on this machine: they do not explain why Nix built it here.
+    // That this machine withholds the path does not say why Nix had to build it, so "Nobody offers" is then added too.
     let own = withheld_here(path.name(), diagnoses);
     if problems.iter().all(|problem| own.contains(problem)) {
         let stores = diagnoses.iter().flat_map(|diagnosis| &diagnosis.stores);
@@ -703,6 +705,7 @@ fn causes(what: &str, diagnoses: &[PathDiagnosis]) -> Vec<Problem> {
                 offer => withheld_by_member(member, what, offer),
             });
         }
+        // A *holder* is a member that stores a pushed copy.
         if !diagnosis.unreachable_holders.is_empty() {
             found.push(Error.of(
                 format!("The members that have {what} are out of reach"),
@@ -848,6 +851,7 @@ fn query_nix_store(option: &str, path: &StorePath) -> Vec<StorePath> {
         .collect()
 }
 
+/// Whether the path is in the local Nix store.
 fn is_here(path: &StorePath) -> bool {
     Path::new(&full_path(path)).symlink_metadata().is_ok()
 }

@@ -26,9 +26,9 @@ pub struct LiveRecord {
 #[derive(Clone, Debug)]
 pub struct LiveRecords {
     author: NodeId,
-    /// The records to copy, in log order.
+    /// Where to read the records to copy, in log order.
     records: Vec<RecordLocation>,
-    /// A record may list several items, such as paths. This has the new wire form of those that lost obsolete items.
+    /// A record may list several items, such as paths. If some are obsolete, this has its wire form without them.
     shortened: BTreeMap<RecordLocation, Vec<u8>>,
     /// Bytes of the whole log, including obsolete records.
     pub(crate) log_bytes: usize,

@@ -35,14 +35,14 @@ pub struct PathCacheStatus {
 
 /// Collects the attributes for one push. Call `apply_lookups` until `next_round` is empty, then `finish` and `decide`.
 pub struct AttributeGatherer {
-    /// The paths, with their attributes.
+    /// All paths with their attributes: first the closure of the push, then the build inputs that were found so far.
     pub inputs: InputGraph,
     /// The keys of the public *upstreams*: external binary caches such as cache.nixos.org.
     pub upstream: UpstreamKeys,
     /// The builds that the command `exec` or `ci` (a *job*) has reserved to push itself, perhaps to a private cache.
     pub reservations: Option<ExecReservations>,
     push: PushOptions,
-    /// The paths at smaller indices are the closure of the push. The rest are only build inputs.
+    /// The number of paths at the start of `inputs` that are the closure of the push.
     closure_len: usize,
     next_round: Range<usize>,
     entries: BTreeMap<StorePath, QueueEntry>,
@@ -82,21 +82,22 @@ impl AttributeGatherer {
         lookups: Vec<PathCacheStatus>,
     ) -> Result<(), S::Error> {
         let round = self.next_round.clone();
-        for (input, lookup) in self.inputs.paths[round.clone()].iter_mut().zip(lookups) {
-            input.attributes.privacy = lookup.privacy;
-            input.attributes.is_published = lookup.is_published || input.is_from(&self.upstream);
+        for (path, lookup) in self.inputs.paths[round.clone()].iter_mut().zip(lookups) {
+            path.attributes.privacy = lookup.privacy;
+            path.attributes.is_published = lookup.is_published || path.is_from(&self.upstream);
             if let Some(quarantine) = lookup.quarantine {
-                let entry = if input.attributes.is_queued {
-                    self.entries.get(&input.path)
+                // A path that was built again after its quarantine may be sent. Its queue entry helps to show that.
+                let entry = if path.attributes.is_queued {
+                    self.entries.get(&path.path)
                 } else {
                     None
                 };
-                input.attributes.quarantined =
-                    QuarantineMatch::compare(quarantine, input.valid.as_deref(), entry);
+                path.attributes.quarantined =
+                    QuarantineMatch::compare(quarantine, path.valid.as_deref(), entry);
             }
             if let Some(reservations) = &self.reservations {
-                let is_reserved = reservations.covers(&input.path, input.derivations().next());
-                input.attributes.is_reserved = is_reserved;
+                let is_reserved = reservations.covers(&path.path, path.derivations().next());
+                path.attributes.is_reserved = is_reserved;
             }
         }
         self.next_round = self.inputs.follow_inputs(store, round)?;
@@ -108,20 +109,21 @@ impl AttributeGatherer {
         let entries = self.entries.values();
         let blockers: BTreeSet<_> = entries.flat_map(|entry| entry.held_for.keys()).collect();
         let mut classifier = PathClassifier::for_inputs(store, &self.inputs);
-        for (index, input) in self.inputs.paths.iter_mut().enumerate() {
-            let valid = input.valid.as_ref();
-            input.attributes.is_signed =
+        for (index, path) in self.inputs.paths.iter_mut().enumerate() {
+            let valid = path.valid.as_ref();
+            path.attributes.is_signed =
                 valid.is_some_and(|valid| !valid.info.signatures.is_empty());
-            input.attributes.has_blocked_build = blockers.contains(&input.path);
-            // Finding a path's `PathKind` reads files, so upstream paths and published inputs just count as packages.
-            let is_only_input = index >= self.closure_len && input.derivations().next().is_some();
+            path.attributes.has_blocked_build = blockers.contains(&path.path);
+            // Classifying reads files, so upstream paths and published inputs keep the default kind, `Package`. An
+            // input without a derivation is classified anyway, since it may be a source directory (`PathKind::Tree`).
+            let is_built_input = index >= self.closure_len && path.derivations().next().is_some();
             let may_skip =
-                input.is_from(&self.upstream) || (is_only_input && input.attributes.is_published);
+                path.is_from(&self.upstream) || (is_built_input && path.attributes.is_published);
             if !may_skip {
-                classifier.classify(input);
+                classifier.classify(path);
             }
         }
-        // A job sends the files of a development shell anyway, and `--packages-only` drops them anyway.
+        // A job sends all files of a development shell and `--packages-only` sends none, so neither needs this search.
         if self.push.command != PushTrigger::Job && !self.push.packages_only {
             self.find_files_of_shells(store, classifier)?;
         }
@@ -129,20 +131,21 @@ impl AttributeGatherer {
         Ok(())
     }
 
-    /// Records that a public upstream has signed this path. If its contents are known, its inputs no longer matter.
+    /// Records that the caller has found this path signed at a public upstream. Its build inputs then no longer matter,
+    /// unless its local contents are unknown and so cannot be compared with the upstream's.
     pub fn record_found_upstream(&mut self, index: usize) {
-        let input = &mut self.inputs.paths[index];
-        input.attributes.privacy = PathPrivacy::Public;
-        input.attributes.is_published = true;
-        if input.valid.is_some() {
-            input.attributes.inputs.clear();
+        let path = &mut self.inputs.paths[index];
+        path.attributes.privacy = PathPrivacy::Public;
+        path.attributes.is_published = true;
+        if path.valid.is_some() {
+            path.attributes.inputs.clear();
         }
     }
 
     /// Decides for each path whether it is sent, left out, or held back in the queue.
     pub fn decide(&self) -> Vec<PushDecision> {
         let paths = self.inputs.paths.iter();
-        let attributes: Vec<_> = paths.map(|input| input.attributes.clone()).collect();
+        let attributes: Vec<_> = paths.map(|path| path.attributes.clone()).collect();
         decide(&attributes, self.push)
     }
 
@@ -156,20 +159,21 @@ impl AttributeGatherer {
         let closure = &mut self.inputs.paths[..self.closure_len];
         let derivations = closure
             .iter()
-            .filter(|input| input.attributes.stays_with_shell() && input.attributes.is_queued)
+            .filter(|path| path.attributes.stays_with_shell() && path.attributes.is_queued)
             .flat_map(GatheredPath::derivations)
             .filter(|derivation| store.location(derivation).exists());
         let named = classifier.named_by_shells(derivations.cloned().collect())?;
-        for input in closure {
-            let is_named = input.derivations().any(|path| named.contains(path));
-            input.attributes.is_used_by_shell = is_named;
+        for path in closure {
+            let is_named = path.derivations().any(|drv| named.contains(drv));
+            path.attributes.is_used_by_shell = is_named;
         }
         Ok(())
     }
 
-    /// Marks the paths that an upstream has signed, and the content-addressed paths that those refer to, as public.
-    /// Verifying all would slow each push, so it is done only if the path or a reference is *suspect*, which means that
-    /// it could keep a build from being sent. A path that is known to be private stays so despite such a signature.
+    /// Marks the paths that an upstream has signed as public, unless they are known to be private. Their references
+    /// are public too if they are content-addressed, since the upstream must have those with the very same contents.
+    /// Verifying all signatures would slow each push, so it is done only if the path or a reference is *suspect*: it
+    /// could keep a build from being sent. A source directory (`Tree`) can do that to a shell that refers to it.
     fn verify_upstream_signatures(&mut self, store: &impl NixStoreReader) {
         let store_dir = store.store_dir();
         let all = &mut self.inputs.paths;

@@ -53,7 +53,7 @@ impl BuildEvaluator<'_> {
             // The service skips the builds that `attic-node exec` has reserved to push itself. A shared store does not.
             gatherer.reservations = Some(ExecReservations::of_queue(self.queue));
         }
-        // Each round looks up the build inputs that the last one found. Round one is the build itself, with no lookup.
+        // Each round looks up the inputs that the last one found. Round one is the build, which the caller checks.
         let mut lookups = vec![PathCacheStatus::default()];
         while !lookups.is_empty() {
             gatherer.apply_lookups(store, lookups)?;

@@ -2,7 +2,7 @@
 //! *private* if a private cache has signed it or has ever had it, unless it is *published*: a public cache has it too.
 //!
 //! The response must not reveal what a private cache contains. So a caller that may not read that cache learns only of
-//! paths for which it presents the cache's signature. A *tenant* is an outsider with caches of its own on this node.
+//! paths for which it presents the cache's signature.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -48,6 +48,7 @@ pub(crate) async fn find_private(
         let find = move |_: &_| paths_to_query(&queried, &query.paths);
         let hashes = services.blocking(find).await;
         if !hashes.is_empty() {
+            // Just after startup, this waits until the other members have been contacted.
             cluster.finder.sync.wait().await;
             reported = cluster.context.query_private_paths(&hashes).await;
         }
@@ -100,7 +101,8 @@ fn build_report(
             }
             add_member_keys(&mut evidence, &snapshot, reported, info);
         }
-        // A tenant's cache that the client's Nix does not trust counts only if the caller has pushed the path to it.
+        // A *tenant* is an outsider with caches on this node, who could make any path private by pushing it. So such a
+        // cache, if the client's Nix does not trust its key, counts only if the caller itself has pushed the path.
         for cache in mem::take(&mut evidence.in_tenant_caches) {
             if has_pushed(services, caller, &cache, info) {
                 evidence.stored_in.push(cache);
@@ -146,8 +148,8 @@ fn add_member_keys(
         .take_if(|cause| *cause == UnknownAudienceCause::MissingReadKey);
 }
 
-/// Whether the subject (user) of the caller's token has pushed the path to the cache `to`. The subject stands in for
-/// the client's machine, which may have no node and then keeps no record of its own pushes.
+/// Whether the user (`subject`) of the caller's token has pushed the path to the cache `to`. This node's list of
+/// pushers is consulted because the client's machine may have no node, and then keeps no record of its own pushes.
 fn has_pushed(services: &Services, caller: &Caller, to: &PrivateCacheId, info: &PathInfo) -> bool {
     let Caller::Token(token) = caller else {
         return false;

@@ -19,7 +19,7 @@ use crate::service::cluster::Cluster;
 pub(super) struct QuarantineCheck<'a> {
     services: &'a Services,
     cache: &'a Cache,
-    /// The quarantines from a time when the cache had no cluster.
+    /// The local list: quarantines made while no cluster shared the cache. A later push does not remove them from it.
     unshared: QuarantineTimes,
     shared: Option<(SharedCache, Arc<Cluster>)>,
 }
@@ -45,8 +45,8 @@ impl<'a> QuarantineCheck<'a> {
         Ok(found)
     }
 
-    /// For each path in `quarantines`, finds whether the NAR to be pushed is a quarantined version. Not all quarantines
-    /// name the bad NAR, so a path without a match is left out as unknown, unless its latest quarantine names one.
+    /// Maps each path in `quarantines` to `true` if the NAR to be pushed was ever quarantined, or to `false` if its
+    /// latest quarantine names only other NARs. If that one names no NAR, the answer is unknown and the path omitted.
     pub(super) fn compare_contents(
         &self,
         paths: &[PlanPath],
@@ -57,20 +57,20 @@ impl<'a> QuarantineCheck<'a> {
             return Ok(contents);
         }
         let removals = &self.services.local.removals;
-        let unshared = removals.quarantined_versions(&self.cache.name);
-        let mut unshared = unshared.map_err(Failure::internal)?;
+        let local_versions = removals.quarantined_versions(&self.cache.name);
+        let mut local_versions = local_versions.map_err(Failure::internal)?;
         for path in paths {
-            let Some(latest) = quarantines.get(&path.hash) else {
+            let Some(latest_at) = quarantines.get(&path.hash) else {
                 continue;
             };
-            let mut versions = unshared.remove(&path.hash).unwrap_or_default();
+            let mut versions = local_versions.remove(&path.hash).unwrap_or_default();
             if let Some((shared, cluster)) = &self.shared {
                 let view = &cluster.view;
                 let logged = view.directory().quarantined_versions(shared.id, path.hash);
                 versions.extend(logged.into_iter().map(|(at, nar)| (at.0, nar)));
             }
             if let Some(is_same) = has_quarantined_contents(&versions, NarTag::of(&path.nar_hash))
-                && (is_same || versions.iter().any(|(at, _)| at == latest))
+                && (is_same || versions.iter().any(|(at, _)| at == latest_at))
             {
                 contents.insert(path.hash, is_same);
             }
@@ -78,7 +78,7 @@ impl<'a> QuarantineCheck<'a> {
         Ok(contents)
     }
 
-    /// Returns when a path was quarantined, unless it was pushed with these contents since.
+    /// Returns when a path was quarantined, unless a later push of these contents has *lifted* (ended) the quarantine.
     pub(super) fn quarantined_at(
         &self,
         hash: StorePathHash,
@@ -96,6 +96,7 @@ impl<'a> QuarantineCheck<'a> {
                 return Ok((!is_lifted).then_some(at.0));
             }
         }
+        // A local quarantine has deleted the path, so a version that the cache has now was pushed afterwards.
         match self.unshared.get(&hash) {
             Some(at) if !self.has_version(&hash, nar)? => Ok(Some(*at)),
             Some(_) | None => Ok(None),

@@ -33,7 +33,7 @@ pub(crate) struct RaceSources {
     pub(super) cache: Arc<Cache>,
     pub(super) path: StorePathHash,
     pub(super) nar: NarHash,
-    /// Whether all holders are paused or away, so that the members are used only if the public cache fails.
+    /// Whether all holders are away or have asked to be a last resort. They are then used if the public cache fails.
     pub(crate) spares_members: bool,
     /// Whether the public cache may be read through a neighbour that fetches the NAR once for the local network.
     pub(super) delegation: DelegationPolicy,
@@ -119,5 +119,5 @@ fn update_meter(meter: &mut SpeedMeter, change: impl FnOnce(&mut SpeedMeter)) {
 }
 
 const HOLDERS_QUERIED_MAX: usize = 4;
-/// This elapses before the first speed test can end, so that a side with an outage does not lose it for being slow.
+/// This elapses before the first speed test can end, so that a side with an outage counts as absent, and not as slow.
 pub(super) const SILENT_AFTER: Duration = Duration::from_millis(500);

@@ -1,4 +1,4 @@
-//! Downloads a NAR from the upstreams, or through a *delegate*: a member that fetches it once for the local network.
+//! Downloads a NAR from the upstreams, or through a *delegate*: a peer that fetches it once for the local network.
 //!
 //! An *upstream* is an external binary cache that is configured for the node. A *public cache* is a substituter from
 //! nix.conf, and is read only in case it is faster than the members. Clients get bytes before the NAR's hash is
@@ -47,7 +47,7 @@ pub(super) struct UpstreamContext {
     pub(super) keeps_nars: bool,
 }
 
-/// Whether a NAR may come through another member.
+/// Whether a NAR may come through a delegate.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum DelegationPolicy {
     Allowed,
@@ -79,7 +79,8 @@ impl UpstreamNar {
         }
     }
 
-    /// Returns the NAR's stored chunks, safe from eviction, if the cache's readers may read them already. This blocks.
+    /// Returns the NAR's chunks, safe from eviction, if it is stored for this cache or a public one. Another private
+    /// cache's NAR is not reused, or an upstream could obtain it for this cache by naming its hash. This blocks.
     fn stored_chunks(&self, download: &Download) -> Result<Option<Vec<Block>>, StoreError> {
         let store = download.store();
         let info = &self.narinfo.info;
@@ -96,8 +97,8 @@ impl UpstreamNar {
         Ok(nar.map(|nar| nar.manifest().chunks().iter().map(Block::stored).collect()))
     }
 
-    /// Returns the delegates to try before the upstream, if the cache is shared with a cluster. This blocks. A peer's
-    /// bytes are withheld until the end, so a download that only passes through memory uses no peers.
+    /// Returns the delegates to try before the upstream, if the cache is shared with a cluster. This blocks. All of a
+    /// delegate's bytes are withheld, which a *pass-through* download (one with only a small memory buffer) cannot do.
     fn delegates(&self, download: &Download) -> VecDeque<DownloadDelegate> {
         let Some(id) = self.cache.settings.shared_as else {
             return VecDeque::new();
@@ -118,8 +119,8 @@ impl UpstreamNar {
 }
 
 impl RemoteNar for UpstreamNar {
-    /// Requests with equal keys share a download. To keep them apart, the key gets the local id (`serial`) of a private
-    /// cache, and the cache's cluster-wide id (`shared_as`) if the NAR comes from a substituter in nix.conf.
+    /// Requests with equal keys share a download. A private cache must share none, so its local id (`serial`) is in the
+    /// key. A substituter's NAR is served but not stored, and is keyed by the cache's cluster-wide id (`shared_as`).
     fn spec(&self) -> DownloadSpec {
         let info = &self.narinfo.info;
         let mut spec = DownloadSpec {
@@ -210,8 +211,9 @@ impl NarTransfer for UpstreamTransfer {
         }
     }
 
-    /// Returns whether to run again. That is always so if a peer was involved, since each is tried only once. Otherwise
-    /// the cached narinfo is dropped, and only a wrong NAR is retried, because the reader has tried all else.
+    /// Returns whether to run again. A delegate's failure is always retried, which ends because each is tried once. If
+    /// upstreams failed, the cached narinfo is dropped. Only a wrong NAR is retried then: `Unavailable` means that the
+    /// reader has already tried every upstream.
     fn on_failure(&mut self, error: &DownloadError) -> bool {
         let Some(reader) = &mut self.reader else {
             return false;
