@@ -61,7 +61,7 @@ pub struct NarRow {
     pub imported_at: u64,
     /// Whether a path was published with it since.
     pub published: bool,
-    /// The sequence number of the import. The fields after it locate the manifest's record.
+    /// The sequence number of the import. The fields after it locate the manifest's *record*, its entry in a pack.
     pub(crate) seq: u64,
     pub(crate) pack: PackId,
     pub(crate) offset: u32,
@@ -165,15 +165,15 @@ impl StoreIndex {
     /// unless it [is in use](is_in_use), the caller may delete `dir` and rebuild.
     pub(crate) fn open(dir: &Path, reserve: u64) -> Result<Self> {
         let seal = IndexChecksumGuard::read(dir);
-        let sealed = IndexChecksumGuard::check_and_remove(dir);
-        if sealed == IndexChecksumStatus::Changed {
+        let seal_status = IndexChecksumGuard::check_and_remove(dir);
+        if seal_status == IndexChecksumStatus::Changed {
             let why = "its files changed since they were closed";
             return Err(StoreError::IndexDamaged(why.to_owned()));
         }
         catch_panic(|| {
             let index = Self::open_files(dir, reserve, seal)?;
             // Without a seal, as after a crash, every row is checked.
-            if sealed == IndexChecksumStatus::Absent {
+            if seal_status == IndexChecksumStatus::Absent {
                 index.read_all()?;
             }
             index.rebuild_paths_by_nar()?;
@@ -237,9 +237,7 @@ impl StoreIndex {
         Ok(())
     }
 
-    /// Reserves space for `len` bytes of rows. Call before writing them.
-    ///
-    /// **Errors**: [`StoreError::NoSpace`]; the index itself must never meet a full disk.
+    /// Reserves space before `len` bytes of rows are written, or fails with `NoSpace`: sled must not meet a full disk.
     pub(crate) fn reserve_space(&self, len: u64) -> Result<()> {
         self.reserve.ensure(len * LOG_FACTOR)
     }
@@ -337,13 +335,14 @@ impl StoreIndex {
     ) -> Result<()> {
         let mut summaries = self.summaries.by_cache.lock();
         if !summaries.contains_key(cache) && new.is_some() {
-            // A cache's first path starts a complete summary. A cache that has paths is counted on demand.
+            // The summary of an empty cache is complete at once. Otherwise `with_summary` counts the paths on demand.
             let is_complete = self.paths(cache, None).next().is_none();
             summaries.entry(cache.clone()).or_default().is_complete = is_complete;
         }
         let old = old.map(|row| self.with_file_size(row)).transpose()?;
         let new = new.map(|row| self.with_file_size(row)).transpose()?;
         change()?;
+        // A path that the count has not reached is left to it. A summary bloated by removed paths is counted afresh.
         if let Some(summary) = summaries.get_mut(cache)
             && summary.covers(hash)
         {
@@ -464,10 +463,8 @@ impl StoreIndex {
         Ok(caches)
     }
 
-    /// Whether the index would change if the row were missing from the packs.
-    ///
-    /// `oldest_elsewhere` is the lowest sequence number of any row outside of the row's own pack: a
-    /// removal older than that has nothing left to suppress.
+    /// Whether the packs must keep the row, because an index that is rebuilt without it would differ. A removal is
+    /// needed only if an older row may remain: `oldest_elsewhere` is the lowest sequence number in any other pack.
     pub(crate) fn is_current(&self, row: &MetadataRow, oldest_elsewhere: u64) -> Result<bool> {
         if let Some((kind, key)) = removal_key(&row.change) {
             let seq = self.removal_seq(kind, &key)?;
@@ -515,41 +512,41 @@ impl StoreIndex {
     fn put<T: Serialize>(
         &self,
         tree: &Tree,
-        prefix: u8,
+        kind: u8,
         cache: &CacheName,
         key: Vec<u8>,
         seq: u64,
         row: &T,
     ) -> Result<()> {
-        if self.is_newest(tree, prefix, cache, &key, seq)? {
+        if self.is_newest(tree, kind, cache, &key, seq)? {
             tree.insert(key, encode(&SequencedRow { seq, row }))?;
         }
         Ok(())
     }
 
-    /// Whether the key has no write, removal or purge of its cache newer than `seq`. `prefix` tags its tombstones.
+    /// Whether the key has no write, removal or purge of its cache newer than `seq`. `kind` tags its tombstones.
     fn is_newest(
         &self,
         tree: &Tree,
-        prefix: u8,
+        kind: u8,
         cache: &CacheName,
         key: &[u8],
         seq: u64,
     ) -> Result<bool> {
         let newest = seq_at(tree, key)?
-            .max(self.removal_seq(prefix, key)?)
+            .max(self.removal_seq(kind, key)?)
             .max(self.removal_seq(CACHES, &keys::cache(cache))?);
         Ok(newest.is_none_or(|newest| newest <= seq))
     }
 
     /// Removes a key and leaves a tombstone, which keeps an older row that is replayed later from coming back.
-    fn remove(&self, tree: &Tree, prefix: u8, key: Vec<u8>, seq: u64) -> Result<()> {
+    fn remove(&self, tree: &Tree, kind: u8, key: Vec<u8>, seq: u64) -> Result<()> {
         if seq_at(tree, &key)? > Some(seq) {
             return Ok(());
         }
-        if self.removal_seq(prefix, &key)? < Some(seq) {
+        if self.removal_seq(kind, &key)? < Some(seq) {
             self.removed
-                .insert(keys::removal(prefix, &key), &seq.to_be_bytes())?;
+                .insert(keys::removal(kind, &key), &seq.to_be_bytes())?;
         }
         tree.remove(key)?;
         Ok(())
@@ -587,8 +584,8 @@ impl StoreIndex {
         Ok(())
     }
 
-    fn removal_seq(&self, prefix: u8, key: &[u8]) -> Result<Option<u64>> {
-        number_at(&self.removed, &keys::removal(prefix, key))
+    fn removal_seq(&self, kind: u8, key: &[u8]) -> Result<Option<u64>> {
+        number_at(&self.removed, &keys::removal(kind, key))
     }
 
     pub(crate) fn path(&self, cache: &CacheName, hash: &StorePathHash) -> Result<Option<PathRow>> {
@@ -662,7 +659,7 @@ impl StoreIndex {
         rows.map(|row| decode_row(&row?.1, "blob")).collect()
     }
 
-    /// The keys of small objects that begin with `prefix`, without it.
+    /// The keys of the blobs that begin with `prefix`, without it.
     pub(crate) fn blob_keys(&self, cache: &CacheName, prefix: &str) -> Result<Vec<String>> {
         let prefix = keys::named(cache, prefix);
         let keys = self.blobs.scan_prefix(&prefix).keys();
@@ -715,7 +712,7 @@ impl StoreIndex {
         self.pins_with_prefix(keys::cache(cache))
     }
 
-    /// The generations of one pin, the newest first.
+    /// The generations of one pin, the newest first. A zero byte ends the name in each key.
     pub(crate) fn pins_named(&self, cache: &CacheName, name: &str) -> Result<Vec<Pin>> {
         self.pins_with_prefix([keys::named(cache, name), vec![0]].concat())
     }
@@ -791,6 +788,7 @@ impl StoreIndex {
     }
 
     /// Notes that a path has had this NAR. Once unreferenced, it is then dropped without the grace period of uploads.
+    /// Removing a path calls this too, because importing the NAR again may have cleared the mark.
     fn mark_published(&self, hash: &NarHash) -> Result<()> {
         let _exclusive = self.replacing_nar.lock();
         if let Some(mut row) = self.nar(hash)?.filter(|row| !row.published) {
@@ -936,8 +934,7 @@ fn number_at(tree: &Tree, key: &[u8]) -> Result<Option<u64>> {
     Ok(bytes.map(u64::from_be_bytes))
 }
 
-/// Opens the database, retrying while it is locked. Just after a close, a sled thread or a child
-/// process being spawned may still hold the file.
+/// Opens the database, retrying while it is locked: after a close, a sled thread or a forked child may still hold it.
 fn open_when_free(dir: &Path) -> sled::Result<Db> {
     let config = sled::Config::new()
         .path(dir)

@@ -1,9 +1,8 @@
 //! Gathers the inputs from which [`decide_audience`] decides who may see a path. All of it may block on the disk.
 //!
-//! Call [`PrivacyChecker::now`] once for a batch of paths, then [`PrivacySnapshot::of_path`] for each, or
-//! [`PrivacySnapshot::audience_of_hash`] if only the hash is known. A path is private if a private cache has had or
-//! signed it, unless it is also *published*: in a public cache, or signed by a key like that of cache.nixos.org. The
-//! inputs come from the store, the members' logs of changes, and the [history](super::private_history) of both.
+//! A path is private if a private cache has had or signed it, unless it is also *published*: in a public cache, or
+//! signed by a key like that of cache.nixos.org. If missing inputs could hide a private cache, the answer is *unknown*.
+//! The inputs come from the store, the members' logs of changes, and the [history](super::private_history) of both.
 //!
 //! A tenant, an outsider with her own caches on this node, can push any store path and give her key any name. So her
 //! cache never makes a path public. It makes a path private only on a machine whose Nix uses that cache, has pushed
@@ -68,7 +67,7 @@ impl PrivacyChecker {
         }
     }
 
-    /// Takes a snapshot for checking the paths of this machine.
+    /// Takes a snapshot for checking a batch of this machine's paths.
     pub(crate) fn now(&self) -> PrivacySnapshot<'_> {
         self.build_snapshot(|| trusted_keys(&self.nix_root))
     }
@@ -129,7 +128,7 @@ impl PrivacyChecker {
         caches: &CachesByName,
         logged: &[LoggedPrivateCache],
     ) -> Vec<PrivateCacheId> {
-        // This maps each private cache to whether it is a tenant's. For an existing cache, `retain` ignores the value.
+        // This maps each private cache to whether it is a tenant's. `false` is a placeholder: `retain` reads settings.
         let mut marks = self.publisher.caches.private_history.tenant_marks();
         for entry in logged {
             marks.insert(entry.cache.clone(), entry.is_tenant_cache);
@@ -177,7 +176,7 @@ impl PrivacySnapshot<'_> {
         decide_audience(self.inputs(info))
     }
 
-    /// Decides who may be told a hash in a message about `cache`.
+    /// Decides who may be told a path's hash in a message about `cache`, when the path's signatures are not at hand.
     pub(crate) fn audience_of_hash(&self, cache: CacheId, hash: &StorePathHash) -> Audience {
         decide_audience(self.inputs_for_hash(cache, hash))
     }
@@ -195,8 +194,9 @@ impl PrivacySnapshot<'_> {
         inputs
     }
 
-    /// Decides to whom a Nix store may offer a path, from the key names of its signatures. Verifying a whole store
-    /// would take minutes, so `info` is loaded and verified only if a tenant's cache had the path and seems to sign it.
+    /// Decides to whom a Nix store may offer a path. Verifying a whole store's signatures would take minutes, so a
+    /// matching key name suffices to make a path private. But a tenant may copy any key name, so her cache, if unused
+    /// here, counts only with a verified signature. `info` is loaded for that only if such a cache has had the path.
     pub(crate) fn audience_by_key_names(
         &self,
         hash: &StorePathHash,
@@ -320,7 +320,7 @@ impl PrivacySnapshot<'_> {
         &self.privacy.public_keys
     }
 
-    /// Whether a private cache that counts on this machine has the path now.
+    /// Whether a private cache has the path now, apart from the tenants' caches that `add_private_cache` sets aside.
     pub(crate) fn is_in_private_cache(&self, hash: &StorePathHash) -> bool {
         self.is_in_any(&self.hash_only_inputs(hash).stored_in, hash)
     }
@@ -355,7 +355,7 @@ impl PrivacySnapshot<'_> {
             .filter(|cache| cache.settings.public && !cache.settings.tenant)
     }
 
-    /// Like [`has`](Self::has), for the path with these contents.
+    /// Whether the cache has the path with these contents now, on any member.
     fn has_version(&self, cache: &Cache, info: &PathInfo) -> bool {
         let Publisher { store, cluster, .. } = &self.privacy.publisher;
         let row = store.listed_path(&cache.name, info.path.hash());

@@ -1,7 +1,7 @@
 //! Uploads *durable* paths, those that were stored in the S3 bucket, once more. Garbage collection does this to empty
 //! *packs* (bundles of chunks) that are mostly garbage, and to replace packs that were lost.
 //!
-//! A path's `key` is its cache and hash, and `dots` are the ids of the records that announce it to the cluster. In its
+//! A path's `key` is (cache, hash), and `dots` are the ids of the records that announce it to the cluster. In its
 //! *journal* in the bucket, this node notes the packs that each record needs. A NAR's *manifest* lists its chunks.
 
 use std::collections::BTreeSet;
@@ -31,7 +31,7 @@ impl BucketUploader {
         let Some(journal) = self.journal.get() else {
             return Ok(written);
         };
-        // Without excluded packs this is a repair: the bucket has lost the data, so it cannot be the source.
+        // Only a repair passes no packs to empty. The bucket has then lost the data, so it cannot be the source.
         let is_in_bucket = !excluded.is_empty();
         let mut keys = keys.iter().copied().peekable();
         while keys.peek().is_some() {
@@ -39,8 +39,8 @@ impl BucketUploader {
             while let Some(&key) = keys.peek() {
                 match self.prepare_for_rewrite(key, is_in_bucket).await? {
                     PrepareOutcome::Ready(item) => items.push(*item),
-                    // The download has failed, perhaps for lack of space, as `items` keep their chunks on the disk
-                    // (by a lease). So they are written first, and this path is then tried again.
+                    // A download was tried and has failed, perhaps for lack of space, as `items` keep their chunks on
+                    // the disk (by a lease). So they are written first, and this path is then tried again.
                     PrepareOutcome::NeedsDownload(..) if !items.is_empty() => break,
                     PrepareOutcome::NeedsDownload(..) | PrepareOutcome::Skipped => {}
                 }

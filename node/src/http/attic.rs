@@ -122,8 +122,8 @@ async fn missing_paths(server: AppState, request: Request) -> Result<Json<Value>
     server.services.store_downloads_of(paths).await;
     let look_up = move || {
         let cache = server.cache(&query.cache)?;
-        // In a cache that is shared with the cluster, this node would sign a present path that has no valid signature.
-        // The request has no NAR hashes to vouch for its contents, so the client must upload its own copy instead.
+        // In a cluster's cache, `reannounce` below signs present paths that lack a valid signature. But the request has
+        // no NAR hashes to vouch for their contents, so they are reported as missing, and the client uploads its copy.
         let may_sign = cache.settings.shared_as.is_some() && cache.secret.is_some();
         let mut missing = Vec::new();
         let mut present = Vec::new();
@@ -184,9 +184,9 @@ async fn upload_path(
     let nar_size_max = server.local.config.store.nar_size_max;
     let mut body = server.limit_body(&head, body, nar_size_max.saturating_add(preamble_len))?;
     let nar_len = content_length(&head.headers).map(|len| len.saturating_sub(preamble_len));
-    // The preamble is read before a permit is taken, so slow or unauthorized clients do not block others.
+    // The preamble, metadata ahead of the NAR, is read without a permit, so slow or unauthorized clients block nobody.
     let (preamble, nar_start) = body.read_prefix(preamble_len as usize).await?;
-    let path = in_header.map_or_else(|| parse_path(&preamble), Ok)?;
+    let path = in_header.map_or_else(|| parse_metadata(&preamble), Ok)?;
     check(&server, &caller, &path.cache, |rights| rights.push)?;
     let cache = server.cache(&path.cache)?;
     let permit = acquire(&server.uploads).await;
@@ -232,10 +232,10 @@ fn read_upload_headers(headers: &HeaderMap) -> Result<(Option<UploadMetadata>, u
     let neither =
         || Failure::bad_request(format!("neither {INFO_HEADER} nor {PREAMBLE_LEN_HEADER}"));
     let info = headers.get(INFO_HEADER).ok_or_else(neither)?;
-    Ok((Some(parse_path(info.as_bytes())?), 0))
+    Ok((Some(parse_metadata(info.as_bytes())?), 0))
 }
 
-fn parse_path(text: &[u8]) -> Result<UploadMetadata, Failure> {
+fn parse_metadata(text: &[u8]) -> Result<UploadMetadata, Failure> {
     serde_json::from_slice(text)
         .map_err(|error| Failure::bad_request(format_args!("upload info: {error}")))
 }
@@ -243,7 +243,7 @@ fn parse_path(text: &[u8]) -> Result<UploadMetadata, Failure> {
 /// Parses upload metadata as [`store_path`] does; `None` if invalid.
 #[cfg(feature = "testing")]
 pub(crate) fn parse_upload(text: &[u8], store_dir: &StoreDir) -> Option<PathInfo> {
-    path_info(&parse_path(text).ok()?, store_dir).ok()
+    path_info(&parse_metadata(text).ok()?, store_dir).ok()
 }
 
 /// Parses `body` as each of the small request types.

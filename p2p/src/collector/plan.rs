@@ -1,9 +1,11 @@
 //! Decides which *packs* (objects with chunks of NARs) in the S3 bucket are garbage or worth rewriting, and whether
-//! deleting them looks safe. A *record* announces a path, and a *reference* lists the packs that it needs. *Keepers*
-//! (members that write the bucket) store references in *journals* there, and *condemn* a pack before they delete it.
-//! A record whose data was written again has several references, of which any one is enough. A record is *durable* once
-//! its data was verified in the bucket. After its removal it *lingers*, since downloads may be running, and then is
-//! *dead*. Its state is *unknown* if this node has not received it yet, or cannot decrypt it.
+//! deleting them looks safe.
+//!
+//! A *record* announces a store path. A member that uploads the path, a *keeper*, adds a *reference* to its journal in
+//! the bucket: the list of packs that the record needs. Each upload adds a reference, and any one of them is enough.
+//!
+//! A live record is *durable* once its data was verified in the bucket. A removed one *lingers*, since downloads may be
+//! running, and then is *dead*. Its state is *unknown* if this node has not received it yet, or cannot decrypt it.
 
 use std::cmp::Reverse;
 use std::collections::HashSet;
@@ -24,8 +26,7 @@ use crate::membership::time::UnixTime;
 pub struct CollectionPlan {
     /// All packs with their states, ascending.
     pub packs: Vec<(ListedPack, PackState)>,
-    /// Live records without a complete reference, ascending. They are not in the bucket yet or, if
-    /// they were declared durable, have lost data.
+    /// Live records without an intact reference, ascending. They are not uploaded yet or, if durable, have lost data.
     pub broken: Vec<RecordId>,
     /// Reasons to collect nothing.
     pub abort_reasons: Vec<AbortReason>,
@@ -44,8 +45,8 @@ pub struct PlanInput<'a> {
     pub damaged: &'a [String],
     /// Packs known to be damaged. Records that need them have lost data.
     pub damaged_packs: &'a [PackId],
-    /// Packs that other keepers have marked for deletion. No other pack is deleted in favour of them. They are still
-    /// eligible for deletion here, since their keeper may never return.
+    /// Packs that other keepers have marked for deletion. They may vanish, so they cannot replace another pack. They
+    /// are still eligible for deletion here, since their keeper may never return.
     pub condemned: &'a [PackId],
     /// Packs that the operator exempted from [`SafetyLimits::share_max_percent`].
     pub allowed: &'a [PackId],
@@ -203,7 +204,8 @@ impl CollectionPlan {
         let indexes = input.references.packs.values.iter().map(index_of).collect();
         let listing = PackListing { listed, indexes };
 
-        // The first pass adds `all` references of each record to `usage`, which shows the packs worth rewriting.
+        // The first pass finds the broken records. It also adds `all` references of each record to `usage`, from which
+        // `rank` tells the packs worth rewriting. Condemned packs still exist, so they count as intact in this pass.
         let mut unreliable: HashSet<PackId> = input.damaged_packs.iter().copied().collect();
         let mut usage = listing.empty_tallies();
         let mut livenesses = Vec::new();
@@ -226,7 +228,7 @@ impl CollectionPlan {
         broken.sort_unstable();
 
         // The second pass adds only the best intact reference of each record to `kept`, or all if none is intact. Every
-        // pack of that reference stays, so two packs are never both deleted in favour of each other.
+        // pack of that reference stays, so two packs are never both deleted because each has the other's data.
         unreliable.extend(input.condemned);
         let mut kept = listing.empty_tallies();
         let mut livenesses = livenesses.into_iter();
@@ -242,7 +244,7 @@ impl CollectionPlan {
             let needs = best.map_or_else(|| all.concat(), |needs| needs.to_vec());
             listing.add_needs(&mut kept, needs, liveness);
             for (_, index) in all.iter().flat_map(|needs| listing.find(needs)) {
-                kept[index].is_replaced = true;
+                kept[index].has_surviving_record = true;
             }
         });
 
@@ -258,7 +260,7 @@ impl CollectionPlan {
         }
     }
 
-    /// The packs to condemn, ascending, or the first reason to collect nothing.
+    /// The packs to mark for deletion, ascending, or the first reason to collect nothing.
     pub fn to_delete(&self) -> Result<impl Iterator<Item = PackId>, &AbortReason> {
         self.abort_reasons.first().map_or(Ok(self.garbage()), Err)
     }
@@ -292,6 +294,7 @@ impl RepackReason {
     }
 }
 
+/// The *tally* of one pack: which kinds of record need it, and how many of its bytes the live ones need.
 #[derive(Clone, Copy, Debug, Default)]
 struct PackReferenceSummary {
     live_len: u64,
@@ -299,8 +302,8 @@ struct PackReferenceSummary {
     is_live: bool,
     is_lingering: bool,
     is_unknown: bool,
-    /// Whether a record that is not dead references the pack. It counts only if none of the three flags above is set.
-    is_replaced: bool,
+    /// Whether a record that is not dead references the pack. Without the three flags above, it uses other packs now.
+    has_surviving_record: bool,
 }
 
 /// The packs of the bucket, ascending.
@@ -356,8 +359,7 @@ impl PackListing {
     }
 
     /// Orders references, best first: the fewest bytes in packs worth rewriting, then the newest pack, since the last
-    /// write was meant to replace earlier writes. The order is independent of the keeper and of the order in which
-    /// journals were read.
+    /// write was meant to replace earlier ones. Pack ids break ties, so all keepers agree, whatever they read first.
     fn rank(&self, needs: &[NeededPack], usage: &[PackReferenceSummary]) -> impl Ord + use<> {
         let mut wasteful_len = 0;
         let mut newest = UnixTime(0);
@@ -388,7 +390,7 @@ fn pack_state(
         }),
         () if tally.is_unknown => PackState::Kept(KeepReason::Unknown),
         () if tally.is_lingering => PackState::Kept(KeepReason::Lingering),
-        () if tally.is_replaced => PackState::Replaced,
+        () if tally.has_surviving_record => PackState::Replaced,
         () if tally.is_referenced => PackState::Dead,
         () if age < input.limits.unreferenced_age => PackState::Kept(KeepReason::Young),
         () => PackState::Unreferenced,

@@ -1,9 +1,10 @@
 //! Divides the work when a *crowd* of nodes fetches one NAR from few *complete* sources, which have all of it.
 //!
-//! Rendezvous hashing ranks the nodes for each section (run of chunks): rank 0 fetches it, and the next takes over if
-//! it stalls. A section is *scarce* until a node of the crowd has it. Neighbours *share a line* (their uplink) if the
-//! nearest complete source is *far*: a peer that is remote, wireless, overloaded, or paused by its operator. Each then
-//! announces an *intent* for the sections that it fetches, so that the others wait for those instead of fetching them.
+//! Those sources should send each section (run of chunks) only once, and the crowd then passes it around. So rendezvous
+//! hashing ranks the nodes for each section: rank 0 fetches it, and the next takes over if it stalls.
+//!
+//! Neighbours on a LAN *share a line* if even the nearest complete source is *far*: remote, wireless, overloaded or
+//! paused. Each then announces the sections that it fetches from there (its *intent*), and the others wait for those.
 
 use std::time::Duration;
 
@@ -12,8 +13,8 @@ use crate::fetch::sources::ChunkSource;
 use crate::peer_stats::PeerTable;
 
 impl FetchScheduler {
-    /// Sets `rank_max`: this node requests from complete sources only sections in which it has at most that rank. The
-    /// limit rises while no scarce section reaches the crowd, and `None` lifts it. Runs before every scheduling pass.
+    /// Sets `rank_max` before each scheduling pass. Complete sources are then asked only for *scarce* sections, which
+    /// nobody in the crowd has yet, and only if this node's rank for them is at most `rank_max`. `None` sets no limit.
     pub(super) fn update_rendezvous(&mut self, now: Duration, peers: &PeerTable) {
         self.rendezvous.rank_max = None;
         self.rendezvous.has_own_section = false;
@@ -31,7 +32,8 @@ impl FetchScheduler {
         if self.scarce_sections(now).next().is_none() {
             return;
         }
-        // A node first finishes its own sections (rank 0). Then each `takeover_after` of a stall admits one more rank.
+        // A node first finishes its own sections (rank 0). The others wait for those, so `has_own_section` also
+        // reserves a request slot for a complete source. Then each `takeover_after` of a stall admits one more rank.
         let has_own_section = self
             .scarce_sections(now)
             .any(|section| self.rendezvous.ranks[section as usize] == 0);
@@ -41,7 +43,7 @@ impl FetchScheduler {
             crowd_stalled_for.as_millis() / takeover_after.as_millis()
         };
         self.rendezvous.has_own_section = has_own_section;
-        // This `progressed_at` is when this node itself last got a chunk. If that is too long ago, it ignores ranks.
+        // Unlike the crowd's time above, `self.progressed_at` is when this node itself last got a chunk.
         let is_left_out = now.saturating_sub(self.progressed_at) >= left_out_after;
         if !is_left_out {
             self.rendezvous.rank_max = Some(u16::try_from(rank_max).unwrap_or(u16::MAX));
@@ -53,12 +55,12 @@ impl FetchScheduler {
         if self.rendezvous.shares_line {
             return (SHARED_LINE_TAKEOVER_AFTER, SHARED_LINE_LEFT_OUT_AFTER);
         }
-        // Behind a slow link the others are as slow as this node, and have not failed.
+        // On a slow link the others are as slow as this node, so they get twice the time that a section should take.
         let takeover_after = TAKEOVER_AFTER.max(2 * self.section_time(now, peers));
         (takeover_after, LEFT_OUT_AFTER.max(2 * takeover_after))
     }
 
-    /// The time that a section takes at the *goodput* (bytes a second) of the fastest complete source; zero if unknown.
+    /// The time that an average section takes from the fastest complete source, or zero if no rate is known.
     fn section_time(&self, now: Duration, peers: &PeerTable) -> Duration {
         let complete = self.sources.iter().filter(|(_, source)| source.is_complete);
         let goodput = complete
@@ -70,7 +72,8 @@ impl FetchScheduler {
     }
 
     /// Whether this node's rank lets it request `section` from `source`. Ranks limit only the sources that the whole
-    /// crowd competes for: complete ones and, on a shared line, far ones. A section in this node's intent is exempt.
+    /// crowd competes for: complete ones and, on a shared line, far ones. A section in this node's intent is exempt,
+    /// since its neighbours wait for it. One that is no longer scarce is refused, since the crowd can supply it.
     pub(super) fn is_allowed_by_rank(&self, source: &ChunkSource, section: u32) -> bool {
         let is_ranked = source.is_complete || (self.rendezvous.shares_line && source.tier.is_far());
         if !is_ranked || self.intents.is_own(section) {
@@ -94,7 +97,7 @@ impl FetchScheduler {
 const TAKEOVER_AFTER: Duration = Duration::from_millis(150);
 /// A node that receives no chunk for this long ignores the ranks.
 const LEFT_OUT_AFTER: Duration = Duration::from_millis(1_500);
-/// The same two timeouts on a shared line. There a node waits only for an intent, which a busy machine sends late.
+/// The same two timeouts on a shared line. They are longer, because a busy neighbour may announce its intent late.
 const SHARED_LINE_TAKEOVER_AFTER: Duration = Duration::from_millis(750);
 const SHARED_LINE_LEFT_OUT_AFTER: Duration = Duration::from_secs(10);
 /// Keeps all waits for the crowd below the time after which a download fails.

@@ -20,7 +20,7 @@ impl FetchScheduler {
             self.sourceless_since = None;
             return self.check_progress(now, peers);
         }
-        // The rest scans all sections, so it runs only if the periodic check has just set `checked_at` to `now`.
+        // The rest scans all sections, so it runs only periodically. The caller sets `checked_at` to `now` when due.
         if self.checked_at != Some(now) {
             return None;
         }
@@ -62,8 +62,8 @@ impl FetchScheduler {
         if now < since + RATE_SPAN {
             return None;
         }
-        // A connection counts as too slow from `trickles_at` on. Data for other downloads postpones that time too,
-        // since this download may just be queued behind them.
+        // `trickles_at` is when the link will have been below the minimum data rate for 30 s. The data of other
+        // downloads counts towards that rate, since this download may just be queued behind them.
         let is_useful_source_sending = self.sources.iter().any(|(node, source)| {
             now < peers.snapshot(now, node).link.trickles_at(since)
                 && self.needed().any(|section| source.have.contains(section))

@@ -1,5 +1,5 @@
 //! Dispatches each query from another member of the cluster to the part of this node that replies to it.
-//! A *promise* is a member's commitment to keep a copy of a path, and `Legacy` queries come from older versions.
+//! `Keep` asks for a *promise*, a commitment to keep a copy of a path. Older versions send `Legacy` queries instead.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -43,7 +43,7 @@ pub(crate) async fn respond(
             PeerReply::Keep(cluster.promiser.handle_request(from, request).await)
         }
         PeerQuery::LegacyFetchPaths { cache, hashes } => {
-            // The flag `false` requests a fetch of the paths. With `true` below, only the stored ones are promised.
+            // `false` has the paths fetched. `true` below is a handover, which promises only those already stored.
             let replies = cluster
                 .promiser
                 .handle_legacy_request(from, (cache, hashes), false)
@@ -63,6 +63,7 @@ pub(crate) async fn respond(
             let promised = replies.iter().map(|reply| *reply == KeepReply::Promised);
             PeerReply::LegacyPromise(promised.collect())
         }
+        // The sender asks which of these paths, each with a given NAR, are intact in the cluster's S3 bucket.
         PeerQuery::InBucket { cache, versions } => {
             let copies = &cluster.parts.promises.bucket_copies;
             PeerReply::InBucket(copies.reply_to_member(from, cache, versions).await?)
@@ -78,7 +79,7 @@ pub(crate) async fn respond(
             }
             PeerReply::Store(cluster.providers.nix_store.respond(from, query).await)
         }
-        // `Pull` and `FromBucket` have this node supply a NAR, such as one from an upstream cache or the S3 bucket.
+        // `Pull` has this node pass on a NAR, usually from an upstream cache, and `FromBucket` one from the bucket.
         PeerQuery::Pull(pull) => {
             PeerReply::Pull(cluster.providers.upstream.respond(from, pull).await)
         }
@@ -110,7 +111,7 @@ fn respond_blocking(cluster: &Arc<Cluster>, from: NodeId, query: PeerQuery) -> O
             });
             Some(PeerReply::paths(found))
         }
-        // The sender was asked to sign a path whose description was too long for that request, and now fetches it.
+        // This node has sent `Sign` for a path whose metadata did not fit the request, and the signer now fetches it.
         PeerQuery::PathToSign(hash) => {
             Some(PeerReply::Paths(vec![cluster.signings.long_path(&hash)]))
         }
@@ -124,6 +125,7 @@ fn respond_blocking(cluster: &Arc<Cluster>, from: NodeId, query: PeerQuery) -> O
             let peers = peers_for(from, &connected, peer_exchange::random_index());
             Some(PeerReply::Peers(peers))
         }
+        // Blobs, also called attachments, are build logs and realisations.
         PeerQuery::Blob { cache, key } => {
             Some(PeerReply::Blob(cluster.context.blob_for(from, cache, &key)))
         }
@@ -146,7 +148,7 @@ fn respond_blocking(cluster: &Arc<Cluster>, from: NodeId, query: PeerQuery) -> O
         PeerQuery::FindPrivate(hashes) => Some(PeerReply::FindPrivate(
             cluster.context.private_paths_for(from, &hashes),
         )),
-        // A *watcher* skips this node in its lookups until it gets `Pushing`, the notice of a new push.
+        // The sender skips this node in lookups of unknown paths, until `Pushing` tells it that new paths arrive here.
         PeerQuery::WatchPushes => Some(PeerReply::WatchPushes(
             cluster.finder.notices.add_watcher(from),
         )),
@@ -154,11 +156,12 @@ fn respond_blocking(cluster: &Arc<Cluster>, from: NodeId, query: PeerQuery) -> O
             cluster.finder.notices.receive_notice(from);
             Some(PeerReply::Pushing)
         }
-        // Neighbours that fetch from this node share an uplink, so they take turns to test if a public cache is faster.
+        // Neighbours test whether a public cache is faster than this node. They share an uplink, so they queue here.
         PeerQuery::EnterCrowd => {
             let position = cluster.exchange.test_queue().enter(from, Instant::now());
             Some(PeerReply::EnterCrowd(position))
         }
+        // The number of other members that this node is sending NARs to lets the sender tell busy from slow.
         PeerQuery::OtherRecipients => {
             let traffic = cluster.exchange.traffic();
             let count = traffic.count_other_recipients(from, Instant::now());

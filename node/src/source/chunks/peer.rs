@@ -3,7 +3,8 @@
 //! The transfer queries each peer for the sections (runs of chunks) that it has. The reply goes to the *scheduler*,
 //! which assigns chunks to sources at once. So a far peer's reply is held back a little, in favour of nearer peers.
 //!
-//! A `TransferPeer` exists only while its query is open, and a reply is never taken back, only replaced.
+//! The query stays open for updates, and a `TransferPeer` lasts as long as it does. A peer has *stalled* if its link
+//! has delivered next to nothing, for any download, within a timeout that begins with the query.
 
 use std::time::Duration;
 
@@ -74,17 +75,17 @@ impl TransferPeer {
 
     pub(super) fn set_intent(&mut self, sections: Vec<u32>) {
         self.intent = Some(sections);
-        self.expect_chunks();
+        self.resend_if_forgotten();
     }
 
     pub(super) fn mark_as_downloader(&mut self) {
         if !std::mem::replace(&mut self.is_downloader, true) {
-            self.expect_chunks();
+            self.resend_if_forgotten();
         }
     }
 
-    /// Schedules another update for a peer that has nothing yet, because the scheduler forgets such a peer.
-    fn expect_chunks(&mut self) {
+    /// The scheduler forgets a peer that reports `Nothing`. This one will soon have chunks, so it is announced again.
+    fn resend_if_forgotten(&mut self) {
         if self.have == Some(SectionAvailability::Nothing) {
             self.scheduler_sync = SchedulerSyncState::Stale;
         }
@@ -126,7 +127,7 @@ impl TransferPeer {
             return false;
         }
         if tier == SourceTier::Wireless {
-            // Wireless members are a last resort, so the wait is long. It ends early if no wired holder is alive.
+            // Wi-Fi is a last resort, so the wait is long. If no wired holder is alive, callers pass `Lan` instead.
             return self.is_holder && self.queried_at.elapsed() < WIRED_REPLY_MAX;
         }
         // A peer that is only guessed to have chunks gets less time than one that is known to have or fetch the NAR.
@@ -138,7 +139,7 @@ impl TransferPeer {
         self.queried_at.elapsed() < DEAD_AFTER && !self.link.is_stalled(self.queried_at, timeout)
     }
 
-    /// Returns whether this holder's reply is only queued behind other data, so that the scheduler should not give up.
+    /// Returns whether the download must not fail yet, because this holder's reply is only queued behind other data.
     pub(super) fn is_awaited(&self) -> bool {
         self.is_holder
             && self.have.is_none()
@@ -147,13 +148,13 @@ impl TransferPeer {
             && !self.has_stalled()
     }
 
-    /// Returns whether the search for sources may count on this peer: it has neither denied having chunks, nor stalled.
+    /// Returns whether the search for sources may count on this peer: it has not reported `Nothing` or stalled for 1 s.
     pub(super) fn may_deliver(&self) -> bool {
         self.have != Some(SectionAvailability::Nothing) && !self.has_stalled()
     }
 
-    /// Like [`Self::may_deliver`], but tolerates the pauses of a congested access point. It decides whether a wired
-    /// holder is left. `is_silent` times the pause from when the peer began to owe any reply, not only from this query.
+    /// Returns whether a wired holder still keeps the transfer off wireless peers. Unlike [`Self::may_deliver`], it
+    /// allows 3 s, for a congested access point. `is_silent` also finds a stall that began before this query.
     pub(super) fn is_alive(&self) -> bool {
         self.have != Some(SectionAvailability::Nothing)
             && !self.link.is_silent(DEAD_AFTER)
@@ -172,7 +173,7 @@ impl TransferPeer {
         self.link.is_stalled(self.queried_at, STALLED_AFTER)
     }
 
-    /// Returns whether clients should keep waiting: the peer has chunks, and is sending bulk data for any download.
+    /// Returns whether Nix clients should keep waiting: the peer has chunks, and is sending bulk data for any download.
     pub(super) fn is_delivering(&self) -> bool {
         let is_sending = self.link.has_delivered_since(self.queried_at) && !self.has_stalled();
         self.has_chunks() && (is_sending || self.tier == SourceTier::Origin)

@@ -1,7 +1,7 @@
 //! The transfer of one NAR: it finds peers that have chunks, gets the *manifest* (list of chunks), and feeds the
 //! scheduler, which requests the chunks. A *holder* has the complete NAR, a *section* is a run of chunks, a *frame* is
 //! a compressed chunk, and a peer's *tier* is its distance. The *provider* is this node's server, which passes what has
-//! arrived on to other members. A *kept* download ends up in the node's store, while a *pass-through* is only streamed.
+//! arrived on to other members. A *kept* download goes into the node's store, and a *pass-through* never reaches disk.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -97,13 +97,13 @@ struct RunningChunkTransfer {
     /// The holders whose stream broke and that have not replied since, each with the time of the break.
     stream_broke_at: BTreeMap<NodeId, Instant>,
     has_searched: bool,
-    /// The tier of the nearest holder that *may deliver*: it has not denied having chunks, and its link is not stalled.
+    /// The tier of the nearest holder that has neither denied having chunks nor stalled. `find_peers` updates it.
     nearest: Option<SourceTier>,
-    /// Whether a wired holder on the local network is alive.
+    /// Whether a wired holder on the local network is alive, so that wireless peers are avoided.
     has_wired_holder: bool,
     /// At most one task, which looks for a *delegate*: a peer that reads the NAR from the bucket for this node.
     delegate_search: JoinSet<Option<NodeId>>,
-    /// The peers that these searches have found.
+    /// The delegates that were found. Their frames are counted as coming from the bucket.
     delegates: BTreeSet<NodeId>,
     /// How often a delegate was queried again for the sections that it has.
     repeated_queries: u32,

@@ -1,8 +1,8 @@
 //! Starts and stops the downloads of one NAR from its two *sides*, as [`should_fetch`] says: the cluster's members, and
 //! the public cache (such as cache.nixos.org) that has signed the path. The first verified NAR wins the *race*.
 //!
-//! A side is given up only if it does not have the NAR or has sent wrong bytes. After any other failure, it is tried
-//! again while the other side runs. The race fails when neither side is left.
+//! Normally only the faster side runs, and both do during a *speed test*. A side that fails is retried while the other
+//! runs, unless the failure is *final*: it lacks the NAR or has sent wrong bytes. The race is lost if both have failed.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -43,7 +43,7 @@ pub(super) struct RaceState {
     pub(super) outcome: Option<Result<RaceSide, DownloadError>>,
 }
 
-/// The download of one side, and its bytes at the last sample.
+/// The download of one side, and its uncompressed and transferred bytes when its progress was last sampled.
 pub(super) struct SideDownload {
     pub(super) handle: DownloadHandle,
     nar_bytes: u64,

@@ -42,7 +42,7 @@ pub(super) struct FailoverReader {
     /// The earlier sources that supplied a part of the NAR.
     earlier: Vec<UpstreamOrPeer>,
     read_len: u64,
-    /// Whether a peer failed midway. The read then fails, and the transfer restarts without the withheld bytes.
+    /// Whether a peer failed midway. The read then fails, and the caller discards the withheld bytes and restarts.
     peer_broke_off: bool,
     pub(super) used_peer: bool,
     /// Why the last download failed.
@@ -174,7 +174,8 @@ impl FailoverReader {
         }
     }
 
-    /// Abandons the current download after a read error. Unless it was interrupted, its source has sent bad data.
+    /// Abandons the current download after a read error. Unless it was interrupted, its source has sent bad data and is
+    /// blamed. An upstream that merely lacks the file is only skipped for this NAR.
     fn abandon(&mut self, error: &io::Error) {
         let Some(attempt) = self.current.take() else {
             return;
