@@ -1,11 +1,12 @@
 //! The binary caches of a node: their settings, their signing keys, and changes to both. A cache is *shared* if the
-//! node's cluster has it, and *local* otherwise. After a key rotation the *old* key stays valid until it is *retired*;
-//! from then on it has *ended*, and no cache accepts it again.
+//! node's cluster has it, and *local* otherwise. After a key rotation the *old* key stays valid, and its secret still
+//! signs new paths. `settings.retiring` may give it an expiry date. Once that has passed, the key is *retired*: it
+//! moves to `ended_keys`, which no cache accepts again, and its signatures are removed.
 //!
 //! A cache exists when its settings file exists. Readers see an immutable snapshot and never wait. Changes go through
 //! one writer, block on the disk, and are saved before they are visible, unless they come from the cluster.
 //!
-//! The registry continues in `sharing` (changes for the cluster), `settings_files`, `old_secrets` and `ended_keys`.
+//! More methods are in `sharing` (changes for the cluster), `settings_files`, `old_secrets` and `ended_keys`.
 //! `publish` adds paths to a cache, using `signatures`, `upload_check`, `quota` and `announce` (to the cluster).
 //! `privacy`, `audience` and `private_*` decide who may see a path. Most other submodules each handle one format.
 
@@ -74,7 +75,6 @@ pub(crate) struct CacheRegistry {
     generation: AtomicU64,
 }
 
-/// The caches at one moment, by name.
 pub(crate) type CachesByName = BTreeMap<Box<str>, Arc<Cache>>;
 
 type LockedSettingsDraft<'a> = (MutexGuard<'a, ()>, Arc<Cache>, CacheSettings);
@@ -83,8 +83,7 @@ type ChangeResult = Result<Arc<Cache>, CacheError>;
 impl CacheRegistry {
     /// Reads all settings and keys below `dir`.
     ///
-    /// **Errors**: the first unreadable cache or stray settings file. Refusing to start is better
-    /// than silently dropping a cache.
+    /// **Errors**: an unreadable cache or stray settings file. Refusing to start is better than dropping a cache.
     pub(crate) fn load(dir: DataDir) -> Result<Self, CacheError> {
         let caches = Self {
             snapshot: RwLock::default(),
@@ -113,7 +112,6 @@ impl CacheRegistry {
         self.generation.load(Ordering::Acquire)
     }
 
-    /// Returns the API view of `cache`, including its retired keys.
     pub(crate) fn view_with_ended_keys(&self, cache: &Cache) -> CacheView {
         let ended = self.ended_keys.for_cache(&cache.name);
         CacheView {
@@ -212,15 +210,16 @@ impl CacheRegistry {
         settings.public_key = None;
         if let Some(old_public) = old.public_key() {
             settings.old_public_keys.retain(|key| *key != old_public);
-            settings.retiring.retain(|old| old.key != old_public);
+            settings.retiring.retain(|due| due.key != old_public);
             if let (Some(until), true) = (old_until, old_public != public) {
                 let key = old_public.clone();
                 settings.retiring.push(KeyRetirement { key, until });
             }
             settings.old_public_keys.push(old_public);
         }
+        // The new key may be an old one that comes back into use.
         settings.old_public_keys.retain(|key| *key != public);
-        settings.retiring.retain(|old| old.key != public);
+        settings.retiring.retain(|due| due.key != public);
         if settings.old_public_keys.len() > KEYS_MAX {
             return Err(CacheError::TooManyKeys(settings.old_public_keys.len()));
         }
@@ -235,7 +234,7 @@ impl CacheRegistry {
         until: u64,
     ) -> ChangeResult {
         let (_writer, old, mut settings) = self.begin_edit(name)?;
-        settings.retiring.retain(|old| !keys.contains(&old.key));
+        settings.retiring.retain(|due| !keys.contains(&due.key));
         settings
             .retiring
             .extend(keys.iter().cloned().map(|key| KeyRetirement { key, until }));
@@ -265,7 +264,7 @@ impl CacheRegistry {
         Ok((self.insert(next), gone))
     }
 
-    /// Records that the signatures of the retired `keys` have been dropped.
+    /// Unlists `keys` from `retiring`, now that their signatures are gone. A key that is valid again keeps its date.
     pub(crate) fn forget_retired(
         &self,
         name: &CacheName,
@@ -279,8 +278,8 @@ impl CacheRegistry {
         self.save(&old, settings).map(drop)
     }
 
-    /// Moves a cache with its contents to a free name, because the cluster `joined` needs its name. The new name is
-    /// `<name>-local`, numbered if needed. A cache left over from another cluster gets a name with its id instead.
+    /// Moves a cache with its contents to `<name>-local`, numbered if needed, as the cluster `joined` needs its name.
+    /// If it was shared in another cluster that this node has left (`settings.left`), the suffix is its id there.
     ///
     /// **Errors**: file and store errors; both names may exist then, and a second attempt finishes the work.
     pub(crate) fn rename(
@@ -309,6 +308,7 @@ impl CacheRegistry {
         if self.is_taken(to) {
             return Err(CacheError::Exists(to.clone()));
         }
+        // This closes the cache, so that nothing more is published under its old name.
         old.lifecycle.end();
         if let Some(secret) = &old.secret {
             self.write_key(to, secret)?;
@@ -338,8 +338,8 @@ impl CacheRegistry {
         has_files.then(|| other.name.clone())
     }
 
-    fn free_name(&self, name: &CacheName, left: Option<CacheId>) -> Result<CacheName, CacheError> {
-        let by_id = left.into_iter().flat_map(|id| fallback_names(name, id));
+    fn free_name(&self, name: &CacheName, id: Option<CacheId>) -> Result<CacheName, CacheError> {
+        let by_id = id.into_iter().flat_map(|id| fallback_names(name, id));
         let numbered = (2..1000).map(|number| format!("{name}-local-{number}"));
         let texts = std::iter::once(format!("{name}-local")).chain(numbered);
         let by_number = texts.filter_map(|text| text.parse::<CacheName>().ok());
@@ -349,10 +349,9 @@ impl CacheRegistry {
             .ok_or_else(|| CacheError::Exists(name.clone()))
     }
 
-    /// Destroys a cache: closes it to readers and publishers, then deletes its paths, then its files.
+    /// Closes a cache, notes a private one's keys in `private_history`, then deletes its paths, and then its files.
     ///
-    /// **Errors**: file and store errors; the cache is then still there after a restart, and a
-    /// second attempt finishes the work.
+    /// **Errors**: file and store errors; the cache is then still there after a restart, and a retry finishes the work.
     pub(crate) fn destroy(&self, name: &CacheName, store: &Store) -> ChangeResult {
         let (_writer, cache, _) = self.begin_edit(name)?;
         cache.lifecycle.end();
@@ -387,7 +386,7 @@ impl CacheRegistry {
         self.snapshot().values().filter(was_it).cloned().collect()
     }
 
-    /// Writes new settings, then makes them visible. The caller holds the writer lock.
+    /// Writes new settings, then shows them in a `successor`, an updated copy of `old`. The caller holds `writer`.
     fn save(&self, old: &Cache, settings: CacheSettings) -> ChangeResult {
         self.write_settings(&old.name, &settings)?;
         Ok(self.insert(successor(old, settings, old.secret.clone())))
@@ -494,7 +493,6 @@ pub(crate) fn generate_key(name: &CacheName) -> Result<SecretKey, CacheError> {
 }
 
 /// Names refused for new caches, because `/<name>` is an endpoint of the node.
-///
 /// An existing cache with one of these names is still served, as all its URLs are below that path.
 pub(crate) const RESERVED: [&str; 3] = ["healthz", "metrics", "readyz"];
 

@@ -7,7 +7,7 @@
 //! - A client reads in order, so the [`WINDOW_SECTIONS`] sections at its position are fetched first, in order. The
 //!   others, up to the caller's read-ahead limit, are fetched rarest first, and the seed breaks ties. Nodes that fetch
 //!   the same NAR thus get different sections, and can trade them.
-//! - A request covers a block of one section. [`PeerTable`] bounds the bytes in flight per peer, and
+//! - A request covers some chunks of one section. [`PeerTable`] bounds the bytes in flight per peer, and
 //!   [`ACTIVE_SOURCES_MAX`] the number of peers. The better of two random sources gets the request, so that nodes with
 //!   the same information do not all choose the same peer.
 //! - Downloads share a peer by [`DownloadUrgency`]. A request that is queued behind others does not count as late: a
@@ -98,6 +98,7 @@ pub struct FetchScheduler {
     chunks: ChunkStates,
     sources: SourceTable,
     requests: RequestTable,
+    /// This node's turn in a flash crowd. Its own `progressed_at` tracks the crowd, and times the takeover of sections.
     rendezvous: CrowdRanking,
     intents: SectionIntentTable,
     random: SplitMix64,
@@ -106,7 +107,7 @@ pub struct FetchScheduler {
     /// The bytes that may still be *hedged*: requested from a second source.
     hedge_budget: u64,
     stats: FetchStats,
-    /// When stalls were last checked for, and when a chunk was last stored.
+    /// When stalls were last checked for, and when this node last stored a chunk. The download times out by the latter.
     checked_at: Option<Duration>,
     progressed_at: Duration,
     urgency: DownloadUrgency,
@@ -200,7 +201,8 @@ impl FetchScheduler {
     /// When the caller must send [`FetchEvent::Tick`] unless another event comes first; `None` after the download.
     pub fn next_wake(&self) -> Option<Duration> {
         let checked_at = self.checked_at.unwrap_or_default();
-        // Frequent checks only serve to send a request, or to move one to another source.
+        // Frequent checks only serve to send a request, or to move one to another source. A *crowded* source, which
+        // serves so many nodes that it queues its replies, counts as leaving no such choice.
         let has_choice = self.sources.iter().count() > 1 && !self.sources.has_crowded_holder();
         if self.is_finished {
             None
@@ -247,12 +249,13 @@ impl FetchScheduler {
             FetchEvent::SourceAnnounced { node, tier, have } => match self.announced_sections(have)
             {
                 Some(have) => {
-                    // A wired neighbour has turned out to be slow, and a nearer source has everything.
+                    // If a LAN source is now rated as far, its requests move to a nearer one that has the whole NAR.
                     if self.has_become_too_far(&node, tier) {
                         self.cancel_requests_to(node, peers);
                     }
                     self.sources.set(node, tier, have);
                     self.rendezvous.progressed_at = now;
+                    // Requests that were sent before the source was known to be far have no intent yet.
                     if tier.is_far() {
                         self.announce_requests_to(node);
                     }
@@ -265,7 +268,7 @@ impl FetchScheduler {
             FetchEvent::SectionsGained { node, sections } => self.on_gain(now, node, &sections),
             FetchEvent::Intent { node, sections } => self.on_intent(now, node, sections),
             FetchEvent::SourceGone { node } => self.remove_source(node, peers),
-            // A source is about to come back, so the wait for one starts anew.
+            // A peer with the NAR is reconnecting or has yet to reply, so the `NO_SOURCE_AFTER` timeout starts anew.
             FetchEvent::Resuming => self.sourceless_since = None,
             FetchEvent::ChunkArrived {
                 node,
@@ -430,7 +433,7 @@ impl FetchScheduler {
         }
     }
 
-    /// Forgets a request. Returns whether it was in flight.
+    /// Forgets a request without sending `Cancel`. Returns whether it was in flight.
     fn drop_request(&mut self, node: NodeId, request: RequestId, peers: &mut PeerTable) -> bool {
         let dropped = self.requests.take(request, node);
         let was_in_flight = dropped.is_some();

@@ -1,7 +1,7 @@
-//! Lets other members fetch from this machine's Nix store. A *filter* is a compact set of the paths that a member may
-//! fetch, and its *offer* lists the hashes and recent changes of those filters. A NAR is sent in *pieces* of 512 KiB,
-//! either compressed (`compression`) or as a *delta*: the difference to a region of a *base*, an older NAR that the
-//! member has. `narinfos` replies to queries for metadata, and checks who may have a path.
+//! Lets other members fetch from this machine's Nix store. Each set of shared paths is encoded as a *filter*, similar
+//! to a Bloom filter. The *offer* to a member lists the hash and recent changes of each filter that it may see. A NAR
+//! is sent in *pieces* of 512 KiB, either compressed or as a *delta*: the difference to a region of a *base*, an older
+//! NAR that the member has. `narinfos` replies to queries for metadata, and checks who may have a path.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -42,7 +42,7 @@ mod narinfos;
 /// A background worker that refreshes the node's view of this machine's Nix store.
 pub(crate) struct NixStoreWatcher {
     local: Arc<LocalNode>,
-    /// While the store needs no refresh, as when it is not shared, this is the time of the last one.
+    /// The time of the last refresh while the store is idle (not shared). It is then refreshed every `REPEAT_AFTER`.
     idle_since: Option<Instant>,
 }
 
@@ -135,8 +135,7 @@ struct PieceRequest {
     number: u64,
     /// Whether the path must be hashed first, or a check of its size is enough because the member verifies the NAR.
     check: CheckLevel,
-    /// The base and region that the member proposes for a delta; this is unrelated to the offer of filters. With
-    /// `takes_any_region`, this node may pick another region.
+    /// The member's proposal of a base and region for a delta. With `takes_any_region`, this node may pick the region.
     offer: Option<DeltaOffer>,
     takes_any_region: bool,
 }
@@ -146,7 +145,7 @@ struct PlainPiece {
     plain: Bytes,
     passed_check: CheckLevel,
     is_of_small_nar: bool,
-    /// The region of the offered base that has the same files.
+    /// The region of the base that has the same files, if this node has picked one. The reply must then name it.
     region: Option<BaseRegion>,
 }
 
@@ -274,7 +273,7 @@ impl NixStoreProvider {
     /// Sends a delta if the member has proposed a usable base and the encoder yields one. Otherwise it compresses.
     async fn piece_reply(self: &Arc<Self>, request: PieceRequest) -> NixStoreReply {
         let provider = Arc::clone(self);
-        let Some(mut offer) = request.offer else {
+        let Some(mut proposal) = request.offer else {
             let requested_at = Instant::now();
             return blocking(move || match provider.read_piece(&request) {
                 Ok(piece) => provider.compress_piece(piece, requested_at),
@@ -287,9 +286,10 @@ impl NixStoreProvider {
             Err(reply) => return reply,
         };
         let (_, cache, _) = request.access_key;
-        offer.region = piece.region.unwrap_or(offer.region);
+        proposal.region = piece.region.unwrap_or(proposal.region);
         let plain = piece.plain.clone();
-        let delta = Arc::clone(&self.deltas).encode(cache, offer, plain.len(), move || Some(plain));
+        let delta =
+            Arc::clone(&self.deltas).encode(cache, proposal, plain.len(), move || Some(plain));
         match delta.await {
             Ok(Some(delta)) => match piece.region {
                 Some(region) => NixStoreReply::RegionDelta(region, delta),
@@ -328,9 +328,9 @@ impl NixStoreProvider {
         let (member, cache, _) = request.access_key;
         let mut region = None;
         if request.takes_any_region
-            && let Some(offer) = request.offer
+            && let Some(proposal) = request.offer
         {
-            match self.deltas.open((member, cache, offer.base)) {
+            match self.deltas.open((member, cache, proposal.base)) {
                 Ok(base) => region = base.piece_region(&checked, request.number),
                 Err(BaseError::Busy) => return Err(NixStoreReply::RetryLater),
                 Err(BaseError::Unusable) => {}
@@ -444,8 +444,7 @@ async fn reply_or_postpone(reply: impl Future<Output = NixStoreReply>) -> NixSto
         .unwrap_or(NixStoreReply::RetryLater)
 }
 
-/// An unchanged offer is announced again after this time, in case a notification was lost. While the store is not
-/// shared, the watcher also refreshes only this often.
+/// An unchanged offer is announced again after this time, in case a notification was lost.
 const REPEAT_AFTER: Duration = Duration::from_secs(30);
 const REPLY_WITHIN: Duration = Duration::from_millis(250);
 /// Up to this size, a NAR on a fast link gets zstd level 1 at most: round trips limit it, not bandwidth.

@@ -123,7 +123,7 @@ impl Cluster {
     pub(super) async fn start(
         jobs: &JobContext,
         resolver: &PathResolver,
-        checker: &Arc<BucketChecker>,
+        bucket_checker: &Arc<BucketChecker>,
         credentials: Credentials,
         start_reason: StartReason,
     ) -> Result<(Self, ReactorQueues), ClusterStartError> {
@@ -191,7 +191,7 @@ impl Cluster {
         };
         let collector = bucket.map(|bucket| {
             let uploader = BucketUploader::new(bucket, Arc::clone(paths), parts.configs.clone());
-            let checker = Arc::clone(checker);
+            let checker = Arc::clone(bucket_checker);
             let history = Arc::clone(&jobs.history);
             let collector =
                 BucketCollector::new(Arc::new(uploader), checker, history, tasks.clone());
@@ -259,7 +259,8 @@ impl Cluster {
         self.label_of(node).name.unwrap_or_else(|| node.to_string())
     }
 
-    /// Returns a member's name and version. A large cluster connects to few members, so the others' come from the logs.
+    /// Returns a member's name and version, as it reported them when connected. A large cluster dials members only on
+    /// demand, so for one without an open connection they come from its `contact` record in the logs.
     pub(crate) fn label_of(&self, node: NodeId) -> NodeLabel {
         let reported = self.names.current_label(&self.context.network, node);
         if !self.context.network.is_dialing_on_demand() || self.context.is_open(&node) {
@@ -312,20 +313,20 @@ impl Cluster {
         DelegateFinder::new(context, pulls, planner, self.finder.clone())
     }
 
-    /// Whether no other member has received this node's latest records. Just after the start, it waits for connections.
+    /// Whether no other member has this node's latest records. `sync.wait` awaits the first contact after the start.
     pub(crate) async fn is_log_undelivered(&self) -> bool {
         self.finder.sync.wait().await;
         flush::is_log_unconfirmed(&self.context).await
     }
 
-    /// Fetches what is new in the members' logs, and returns false if that fails with all. It first lets them connect.
+    /// Lets the members connect, and fetches what is new in their logs. Returns false if that fails with every member.
     pub(crate) async fn catch_up(&self) -> bool {
         self.finder.sync.wait().await;
         flush::catch_up(&self.parts.writer, &self.context).await
     }
 
-    /// Before a shutdown, announces which paths were read, and has peers copy new pushes and attachments. A keeper then
-    /// completes its *journal*, the copy of the logs in the bucket.
+    /// Before a shutdown, has peers copy new pushes and attachments. A keeper then updates the bucket's copy of the
+    /// logs. Reads of paths that are not stored here are noted only in memory, so they are written to the log first.
     pub(crate) async fn hand_over_pushes(&self, jobs: &Arc<JobContext>) {
         let repair = CopyRepairer::new(&self.parts.planner, &self.promiser);
         let _ = timeout(STOP_HANDOVER_MAX, async {
@@ -336,6 +337,7 @@ impl Cluster {
             if self.context.local.config.cluster.replicas > 1
                 && !self.context.connected().is_empty()
             {
+                // Uploaded build logs and realisations can be copied only once they are linked to their paths.
                 log_failure(attach_uploads(jobs).await);
                 let fresh = self.parts.attachments.recent_uploads();
                 log_failure(hand_over_attachments(&self.copier, fresh, &self.exchange).await);
@@ -362,7 +364,7 @@ impl Cluster {
         }
     }
 
-    /// Whether a member gets no signing keys.
+    /// Whether a member is excluded from receiving the caches' signing keys.
     pub(crate) fn is_keyless(&self, node: NodeId) -> bool {
         self.members.is_keyless(&self.view.directory(), node)
     }
@@ -420,7 +422,7 @@ fn build_sources(
         chunks,
         provenance,
     });
-    let bucket = Arc::new(BucketSource {
+    let bucket_source = Arc::new(BucketSource {
         bucket,
         finder: Arc::clone(finder),
         paths: Arc::clone(&paths),
@@ -437,7 +439,7 @@ fn build_sources(
         races: RaceSourceFinder::new(Arc::clone(&finder), Arc::clone(&resolver.upstreams)),
         view: context.view.clone(),
         peers: Arc::new(PeerSource { finder, paths }),
-        bucket,
+        bucket: bucket_source,
         nix_stores,
     };
     (Arc::new(sources), progress)

@@ -1,7 +1,6 @@
 //! Lists the members that may keep a cache's paths, and counts their *promises*: the log records by which a member
 //! commits to keep a *version*, which is a path with one particular NAR (named by a `NarTag`). The *directory* is the
-//! state derived from all members' logs. A member's *presence* is its last heartbeat there. A *holder* has announced
-//! that it stores a NAR, but need not keep it. A version is *durable* if the cluster's S3 bucket has it.
+//! state derived from all members' logs. A member's *presence* is its last heartbeat there, which lists its settings.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -26,11 +25,11 @@ pub struct LocalNodeState {
     pub me: NodeId,
     /// The members that this node is connected to.
     pub connected: Vec<NodeId>,
-    /// How far away those members are. A member without an entry counts as near.
+    /// How far away those members are on the network. A member without an entry counts as near.
     pub tiers: BTreeMap<NodeId, SourceTier>,
     /// The configured number of copies of each path.
     pub replicas: usize,
-    /// The setting `copies`: whether this node keeps all paths, those that members request, or only its own pushes.
+    /// The setting `copies`: whether this node keeps all paths, those that others ask it to keep, or only its own.
     pub policy: CopyPolicy,
     /// Whether this node can read the bucket.
     pub has_bucket: bool,
@@ -158,7 +157,7 @@ impl CacheMembers {
         member.is_some_and(|member| !member.has_lapsed)
     }
 
-    /// Returns whether `node` is a *legacy* member, which runs an older release that writes no promises into its log.
+    /// Returns whether `node` is a *legacy* member, whose older release logs neither heartbeats nor promises.
     pub fn is_legacy(&self, node: NodeId) -> bool {
         let member = self.members.get(&node);
         node != self.me && member.is_some_and(|member| member.presence.is_none())
@@ -179,7 +178,6 @@ impl CacheMembers {
             .unwrap_or_default()
     }
 
-    /// Returns how far away a member is on the network.
     pub(super) fn tier(&self, node: NodeId) -> SourceTier {
         self.tiers.get(&node).copied().unwrap_or(SourceTier::Lan)
     }
@@ -256,6 +254,7 @@ impl CacheMembers {
 
     /// Returns the other members that accept a copy of the paths pushed to this node, when they are online.
     pub fn copy_recipients(&self) -> impl Iterator<Item = NodeId> {
+        // This node's own copy is one of the target, provided that its promises count.
         let needs_others = self.target_copies() > usize::from(self.is_counted(self.me));
         let others = self.members.keys().copied().filter(|node| *node != self.me);
         others.filter(move |node| match self.policy(*node) {
@@ -289,7 +288,8 @@ impl CacheMembers {
         copies.promised_by.contains(&self.me)
     }
 
-    /// Returns whether this node has a version, or can fetch it now.
+    /// Returns whether this node has a version, or can fetch it now: from a *holder*, which has announced that it
+    /// stores the NAR but need not keep it, or from the cluster's S3 bucket, in which case the version is *durable*.
     pub fn is_in_reach(&self, directory: &Directory, hash: StorePathHash, nar: NarTag) -> bool {
         let mut holders = directory.holders(nar).into_iter();
         holders.any(|node| self.is_connected(node))

@@ -1,6 +1,6 @@
-//! Compacts this node's log when most of its records are obsolete. A *checkpoint* restates the live records in new
-//! segments (signed batches), its *parts*, which replace all earlier segments. A *scan* reads the whole log to find the
-//! live records, and is due after `scan_after` bytes were written. Peers refuse a log longer than `log_len_max`.
+//! Compacts this node's log of changes, since peers refuse one longer than `log_len_max`. A *checkpoint* copies the
+//! *live* records, those still in effect, into new segments (signed batches), its *parts*, which replace all earlier
+//! ones. A *scan* reads the whole log to find the live records. It is due when `bytes_since_scan` reaches `scan_after`.
 
 use std::ops::Range;
 
@@ -11,7 +11,7 @@ use crate::segment::Segment;
 use crate::time::UnixMillis;
 
 impl<L: LogStore> Replica<L> {
-    /// Signs the next part of a checkpoint, if one is under way or due.
+    /// Signs the next part of a checkpoint, if one is under way or due. The call after the last part finishes it.
     pub(super) fn next_checkpoint_part(&mut self, now: UnixMillis) -> Option<Segment> {
         if self.checkpoint.is_none() {
             self.begin_checkpoint_if_due();
@@ -66,13 +66,14 @@ impl<L: LogStore> Replica<L> {
         };
         self.scan_after = self.growth_to_scan(all);
         if is_worth_it {
+            // Near the limit, the compacted log has more room to grow, so its next scan may be later than planned.
             self.scan_after = self.growth_to_scan(kept).max(self.scan_after);
             self.checkpoint = CheckpointWriter::new(live, &self.certificate);
         }
     }
 
-    /// Each CI job joins as a new member and downloads all logs, so short logs pay off. Once any job has ended (its log
-    /// is *forgotten*), this log is scanned whenever it has grown by an eighth, and shortened if that saves a quarter.
+    /// Each CI job joins as a new member and downloads all logs, so short logs pay off. If the cluster has had such
+    /// jobs (`forgotten_jobs` lists finished ones), a scan is due once the log is an eighth longer than after the last.
     fn is_due_for_ci_jobs(&self) -> bool {
         if self.bytes_since_scan == 0 || self.directory.forgotten_jobs().next().is_none() {
             return false;
@@ -86,8 +87,8 @@ impl<L: LogStore> Replica<L> {
         self.log_len_max / 4 * 3
     }
 
-    /// The growth that triggers the next scan: half of the log's length, or less if that reaches `near_limit_len`, and
-    /// an eighth beyond that. As it is proportional to the length, scans read only a few times the bytes written.
+    /// How many bytes may be written before the next scan: half of the log's length, but only up to `near_limit_len`.
+    /// A log that is already that long may grow by an eighth. Scans thus read only a few times the bytes written.
     fn growth_to_scan(&self, log_bytes: usize) -> usize {
         let growth = match self.near_limit_len().saturating_sub(log_bytes as u64) {
             0 => log_bytes / 8,

@@ -71,14 +71,15 @@ pub(super) fn edit(
     (recording, steps)
 }
 
-/// The record's text; `None` if it is empty, or `install` has not run. A CI job's lines are temporary and left out.
+/// The record's text; `None` if it is empty, or `install` has not run. Lost caches and hooks stay in it, so that they
+/// can be restored. A CI job's temporary lines are left out, as is a cache that lacks its URL or key (`is_complete`).
 fn render_record(
     observed: &MachineSnapshot,
     conf: &NixConf,
     desired: &MachineSetup,
     hooks: &[HookChange],
 ) -> Option<Vec<u8>> {
-    // `new_caches`, the operator's choice about future caches, is set only once `install` has finished.
+    // `install` leaves two traces: the node's enabled service, and `new_caches`, the choice about future caches.
     if desired.new_caches.is_none() && !observed.system.services.of(&NODE).is_enabled {
         return None;
     }
@@ -141,7 +142,7 @@ fn set_caches(conf: &mut NixConf, current: &MachineSetup, desired: &MachineSetup
     }
 }
 
-/// Adds and removes the lines of our hooks. The operator sets `queue_hook` by hand, so its line is only ever removed.
+/// Adds and removes our hooks' lines. `queue_hook` is a script that the operator names by hand, so it is never added.
 fn set_hooks(
     conf: &mut NixConf,
     current: &MachineSetup,
@@ -174,7 +175,8 @@ fn set_netrc_file(conf: &mut NixConf, current: &MachineSetup, desired: &MachineS
 }
 
 /// Rewrites the block of settings that all caches need, such as a short time for which Nix remembers a miss. That is
-/// due only if an outdated block is to be updated, `is_offline` changes, or the first cache comes or the last one goes.
+/// due if an outdated block is to be updated, `is_offline` (Nix does not query cache.nixos.org itself) changes, or the
+/// first cache comes or the last one goes. Without regular caches, the block comes and goes with those of a CI job.
 fn set_defaults(conf: &mut NixConf, current: &MachineSetup, desired: &MachineSetup) {
     let is_due = (desired.has_current_defaults && !current.has_current_defaults)
         || desired.is_offline != current.is_offline
@@ -212,6 +214,7 @@ fn write_step(observed: &MachineSnapshot, path: &Path, conf: &mut NixConf) -> Se
             let path = path.to_owned();
             return SetupStep::Link { path, target };
         }
+        // If none of our lines remain, the note goes too, although the file differs from the target.
         if !bare.has_blocks() {
             *conf = bare;
         }

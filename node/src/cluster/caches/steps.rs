@@ -17,7 +17,7 @@ pub(crate) enum ApplyStep {
     Members,
     /// Installs the read keys of private caches, which decrypt the records that all later steps read.
     ReaderKeys,
-    /// Announces the caches that a crash has kept out of the log.
+    /// Writes to the log the caches that this node has marked as shared, but crashed before it could log them.
     AnnounceCaches,
     /// Creates, changes and destroys the local caches.
     Caches,
@@ -85,7 +85,7 @@ pub(crate) fn steps_for(change: &DirectoryEvent) -> ApplySteps {
     steps
 }
 
-/// Returns the steps to run once the log is writable. They finish what a crash or an older version has left undone.
+/// Returns the steps to run at startup, once this node may write its log. They finish what a crash or old release left.
 pub(crate) fn steps_at_start() -> ApplySteps {
     ApplySteps::from([
         ApplyStep::ReaderKeys,

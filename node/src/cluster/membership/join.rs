@@ -1,7 +1,7 @@
 //! Redeems a *ticket*, which is the password for joining a cluster and names some members, for a member's credentials.
 //!
-//! The newcomer dials the ticket's addresses from a temporary network with no listeners. Its *gate* requests admission
-//! in the handshake, so a successful dial makes the node a member. A newcomer that reaches nobody can listen as well,
+//! The newcomer dials the ticket's addresses from a temporary network. Its *gate*, the handler of handshakes, requests
+//! admission, so a successful dial makes the node a member. A newcomer that reaches nobody can listen as well,
 //! for a member that dials it. A ticket with limited uses is accepted only by its *issuer*, the node that printed it.
 
 use std::sync::Arc;
@@ -31,16 +31,14 @@ use crate::cluster::membership::server_probe::identify_server;
 use crate::cluster::network::query::with_peer_id;
 use crate::sys::random::random;
 
-/// The result of a successful join, which `service/members/joining.rs` saves before it starts the cluster.
+/// The result of a successful join, which the caller saves before it starts the cluster.
 pub(crate) struct AdmissionGrant {
     pub(crate) credentials: Credentials,
     pub(crate) admitted_by: NodeId,
-    /// The addresses of members, taken from the ticket.
     pub(crate) addresses: Vec<Multiaddr>,
 }
 
 /// Dials the members that `ticket` names, and requests admission to their cluster.
-///
 /// Dropping the future is safe. It may spend one use of the ticket, but the same node's next attempt spends no other.
 pub(crate) async fn request_admission(
     identity: &Identity,
@@ -66,7 +64,7 @@ pub(crate) async fn request_admission(
 }
 
 /// Listens for up to [`LISTEN_FOR`] until a member dials this node and admits it. Meanwhile it repeats
-/// [`request_admission`], since the ticket's members may only be late. Dropping the future is safe.
+/// [`request_admission`], as the ticket's members may only be late. Cancelling `ended` or dropping the future stops it.
 pub(crate) async fn await_admission(
     identity: &Identity,
     files: &ClusterFiles,
@@ -96,7 +94,7 @@ pub(crate) async fn await_admission(
         outcome = redial => outcome,
         () = ended.cancelled() => Err(JoinError::NotDialed),
     };
-    // The member sees its connection close, and dials again at once.
+    // This cuts off the admitting member too. That is harmless, because it dials again at once.
     network.shutdown().await;
     outcome
 }
@@ -162,8 +160,8 @@ fn admission_grant(
     })
 }
 
-/// Dials until a member admits this node. Each address gets a head start on the next, so that a
-/// silent one delays the others only a little. Issuers named in refusals are tried last.
+/// Dials until a member admits this node. Each address is dialed for `HEAD_START` before the next is dialed as well, so
+/// that a silent one delays the others only a little. Issuers named in refusals are tried last.
 async fn dial_all(
     network: &NetworkHandle,
     members: &MembershipState,
@@ -241,7 +239,7 @@ async fn dial_once(network: &NetworkHandle, address: &NodeAddress) -> Result<Nod
         .map_err(|_| unreachable(TIMED_OUT))?
 }
 
-/// Describes why a dial failed, without naming the address.
+/// Describes why a dial failed, without naming the address. Unless it was silent, it is probed for another service.
 async fn cause(address: &NodeAddress, error: &DialError) -> String {
     match error {
         DialError::Unreachable(text) | DialError::TurnedAway(text) => {
@@ -262,12 +260,11 @@ fn dial_address(address: &NodeAddress) -> Option<Multiaddr> {
     with_peer_id(address.multiaddr(), &address.node())
 }
 
-/// How long a newcomer listens. It is longer than a member's pause between two dials of a `mesh.bootstrap` address.
+/// How long a newcomer listens. A member redials the addresses in its setting `mesh.bootstrap` more often than this.
 pub(crate) const LISTEN_FOR: Duration = Duration::from_secs(60);
 const TIMED_OUT: &str = "timed out";
 const REDIAL_AFTER: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How long one address is dialed before the next is dialed as well.
 const HEAD_START: Duration = Duration::from_secs(1);
 const DIAL_TIMEOUT: Duration = Duration::from_secs(6);
 const RETRY_FOR: Duration = Duration::from_secs(30);

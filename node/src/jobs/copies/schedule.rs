@@ -20,7 +20,7 @@ pub(super) struct RepairSchedule {
     rest_ends_at: Instant,
     /// The time of the next count during a repair. Such a count only shows progress, and must not slow the copies.
     progress_at: Instant,
-    /// The earliest time of the next count of paths without any copy. It is never urgent, and gets 0.5 % of the time.
+    /// The earliest time of the next count of paths without any copy. It is never urgent, and gets 1/200 of the time.
     loss_count_at: Instant,
     /// The number of consecutive repairs that have achieved nothing. Each doubles the backoff. It starts at one.
     failures: u32,
@@ -56,6 +56,7 @@ impl RepairSchedule {
         self.rest_ends_at.max(Instant::now() + SETTLE_DELAY)
     }
 
+    /// Schedules a count and a repair as early as the rest allows.
     pub(super) fn bring_forward(&mut self) {
         let soon = self.earliest_start();
         self.repair_at = self.repair_at.min(soon);
@@ -89,7 +90,7 @@ impl RepairSchedule {
         self.rest_ends_at = self.rest_ends_at.max(now + rest);
     }
 
-    /// Schedules the next counts, so that progress counts take at most 0.5 % of the time, and routine ones 0.1 %.
+    /// Schedules the next counts, so that progress counts take at most 1/200 of the time, and routine ones 1/1000.
     pub(super) fn after_count(&mut self, took: Duration) {
         let now = Instant::now();
         self.extend_rest(CpuShare::Unhurried, took);

@@ -1,8 +1,8 @@
 //! The second half of a join, after admission: fetches the members' *logs*, the signed records of their changes, and
 //! then *adopts* the cluster's caches, that is, creates them on this node.
 //!
-//! Any log may create a cache or grant a key, anywhere among its path records, so all logs are needed. The work has no
-//! deadline, does not depend on the client that asked for it, and resumes after a restart.
+//! Any log may create a cache or send this node the key that decrypts a private one, so all logs are needed in full.
+//! The work has no deadline, does not depend on the client that asked for it, and resumes after a restart.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -80,7 +80,8 @@ pub(crate) async fn wait(
         let view = cluster.view.clone();
         let SyncProgress { fetched, left } = blocking(move || view.replica().sync_progress()).await;
         step.set_progress(fetched, left.map_or(0, |left| fetched.saturating_add(left)));
-        // `left` is set while a request for logs runs. That needs no timeout here, as the network ends a stalled one.
+        // `left`, the amount still to fetch, is known only while a request runs. The network ends a stalled request
+        // itself, so the timeout here applies only between requests.
         if fetched > fetched_before {
             fetched_before = fetched;
             progressed_at = Instant::now();
@@ -122,6 +123,7 @@ async fn poll_until(cluster: &Arc<Cluster>, condition: fn(&Cluster) -> bool) {
     }
 }
 
+/// Whether this node has fetched all that some peer had, and is not behind again.
 fn has_logs(cluster: &Cluster) -> bool {
     let view = &cluster.view;
     if !view.has_caught_up() || view.replica().is_catching_up() {
@@ -131,11 +133,12 @@ fn has_logs(cluster: &Cluster) -> bool {
     view.members().iter().any(|member| member.node != view.me)
 }
 
+/// Whether this node also has its keys and may write its own log, which at first waits for any parts that peers have.
 fn is_fully_synced(cluster: &Cluster) -> bool {
     cluster.view.is_writable() && cluster.view.is_in_sync_with_a_peer() && has_all_keys(cluster)
 }
 
-/// Writes and sends the start of this node's log. Members serve nothing to this node until they have it.
+/// Writes this node's membership certificate to its log, and sends it. Members serve it nothing until they have that.
 async fn introduce(cluster: &Cluster) {
     let records = &cluster.parts.member_records;
     records.blocking(MemberAnnouncer::introduce).await;

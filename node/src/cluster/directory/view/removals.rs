@@ -42,8 +42,8 @@ impl DirectoryView {
         self.read(|directory, log| directory.removal_targets(log, key, now))
     }
 
-    /// Returns a path's records that only *renew* (sign or announce again) a push that has been removed, or that a ban
-    /// on the path covers. This release does not serve them, but older ones would, so they should be removed.
+    /// Returns a path's records that only *renew* (sign or announce again) a removed push, and those that the
+    /// `quarantine` command has barred. This release ignores them, but older ones would serve them until removed.
     pub(crate) fn stale_renewals(
         &self,
         cache: CacheId,
@@ -66,7 +66,7 @@ impl DirectoryView {
         self.read(|directory, log| directory.retain_unreferenced(log, cache, paths, ignored))
     }
 
-    /// Visits each announced path of a cache with its last use.
+    /// Visits each announced path of a cache with its last use, which is its latest reported push or read.
     pub(crate) fn for_each_use(
         &self,
         cache: CacheId,
@@ -95,19 +95,19 @@ impl DirectoryView {
         self.read(|directory, log| directory.path_usage(log, cache, *hash))
     }
 
-    /// Returns a path's last announced access time.
+    /// Returns when a member last reported a read of a path, rounded up to the hour, or 0 if none has.
     pub(crate) fn touched_at(&self, cache: CacheId, hash: &StorePathHash) -> UnixTime {
         self.directory().touched_at(cache, *hash)
     }
 
-    /// Returns the pins of a cache, and the records that set them.
+    /// Returns the pins of a cache, each with the id (`dot`) of the record that set it.
     pub(crate) fn pins(&self, cache: CacheId) -> Vec<(RecordId, Pin)> {
         let directory = self.directory();
         let pins = directory.pins(cache).into_iter();
         pins.map(|view| (view.dot, view.pin.clone())).collect()
     }
 
-    /// Returns the revisions of one pin that still count, and the records that set them.
+    /// Like `pins`, for one name. A pin that was set several times has an entry for each record that is not removed.
     pub(crate) fn pins_named(&self, cache: CacheId, name: &str) -> Vec<(RecordId, Pin)> {
         let directory = self.directory();
         let pins = directory.pins_named(cache, name).into_iter();
