@@ -1,6 +1,7 @@
 //! Checks of the node and of Nix's settings that find out why Nix does not use a cache. Each yields [`Problem`]s, made
 //! by `Severity::of(title, detail, hint)`. `about` is the node's description of itself, as far as the caller may see
 //! it. A *tenant* is somebody outside the team who has caches on the node. A *shared* cache belongs to the cluster.
+//! `is_from_module` means that the NixOS or nix-darwin module set the service up, so that commands cannot change it.
 //!
 //! `report` runs all checks. `nix`, `in_use`, `overrides`, `priority` and `settings` examine Nix's settings, `machine`
 //! the host, and `build_once` the build hook. `path` explains one path, using `history`, `nix_plan` and `shell`.
@@ -81,7 +82,7 @@ pub(crate) fn examine(
     problems
 }
 
-/// Whether the user is a tenant: somebody outside the team, who can change nothing about the node.
+/// Takes a remote user without the admin token for a tenant, since such a user can change nothing about the node.
 pub(crate) fn is_tenant(client: &Client, about: &NodeSummary) -> bool {
     !about.admin && !client.is_on_this_machine()
 }
@@ -98,7 +99,6 @@ pub(crate) async fn prove(
     nix::substitute(cache, &path, &[]).map(|()| path)
 }
 
-/// The outcome of having Nix fetch a test path.
 pub(crate) enum TestFetchOutcome {
     Fetched,
     Failed(Problem),
@@ -340,7 +340,7 @@ pub(crate) async fn print_short_check(
     }
 }
 
-/// Turns a failed request to the node into a problem, with advice that fits who runs the node.
+/// Turns a failed request into a problem. A client from `attic-node login` uses a node that somebody else runs.
 pub(crate) fn unreachable(shell: &ShellContext, client: &Client, error: ClientError) -> Problem {
     let detail = chain(&error);
     let is_down = matches!(
@@ -388,7 +388,6 @@ fn restart_advice(shell: &ShellContext) -> String {
     }
 }
 
-/// Formats a problem and its hint, as one line each.
 pub(crate) fn describe(problem: &Problem) -> [String; 2] {
     let title = &problem.title;
     let detail = &problem.detail;

@@ -1,7 +1,7 @@
 //! Node configuration: one TOML file, overlaid by `ATTIC_NODE_…` variables and flags.
 //!
-//! [`keys`] declares every key once. [`ConfigLayers`] tracks each value and its origin; [`Config`] is the validated
-//! result. An unknown key is refused with a suggestion of the nearest known name, so a typo is never ignored.
+//! [`keys`] declares every key once. [`ConfigLayers`] tracks each value and the *layer* that set it; [`Config`] is the
+//! validated result. An unknown key is refused with a suggestion of the nearest known name, so a typo is never ignored.
 //!
 //! `read` collects the settings as text in a `table`, `value` parses them, `show` prints them, and `s3` turns `[s3]`
 //! into client options. Nothing here reads the process environment: the caller hands it in.
@@ -148,7 +148,6 @@ impl UpstreamConfig {
         (root, login)
     }
 
-    /// Whether the node authenticates to this upstream.
     pub(crate) fn is_private(&self) -> bool {
         self.netrc_file.is_some() || self.token_file.is_some() || self.url.scheme() == "s3"
     }
@@ -175,7 +174,6 @@ impl ConfigSources {
         }
     }
 
-    /// The file to read, if there is one.
     fn chosen_file(&self) -> Option<PathBuf> {
         let variable = self.env.get(OsStr::new("ATTIC_NODE_CONFIG"));
         let Some(named) = self.file.clone().or(variable.map(PathBuf::from)) else {
@@ -259,7 +257,7 @@ pub struct ConfigLayers {
     top: SettingsTable,
     /// Each `[[table]]` with its name, in the order of the file.
     tables: Vec<(&'static str, SettingsTable)>,
-    /// Values overridden by later *layers*. These are the file, the environment and the flags, in that order.
+    /// Values overridden by later layers. The layers are the file, the environment and the flags, in that order.
     replaced: Vec<(String, (RawSetting, SettingOrigin))>,
     /// Errors other than invalid values.
     errors: Vec<ConfigError>,
@@ -525,7 +523,7 @@ fn parse_bucket(table: &SettingsTable) -> Result<Option<S3Config>, ConfigError> 
     Err(table.bad_value(key, value, expected))
 }
 
-/// Parses an `[[oidc]]` table, and merges its lists of cache patterns, one for each right, into one set of rights.
+/// Parses an `[[oidc]]` table, and merges its cache patterns, listed per right, into one set of rights of limited size.
 fn oidc(table: &SettingsTable) -> Result<OidcConfig, ConfigError> {
     let mut config = OidcConfig::read(table)?;
     let mut entries = Vec::new();

@@ -37,13 +37,14 @@ pub(crate) struct PushPolicyEvaluator<'a> {
     pub(super) pusher: PushTrigger,
     /// The builds that an `attic-node exec` has reserved to push them itself, perhaps to a private cache.
     pub(crate) reservations: Option<ExecReservations>,
-    /// The state of the store at the start of a CI job. What the job makes from then on is pushed even if no node of
-    /// the cluster can tell whether it is private, because it comes from no cache and from no earlier job.
+    /// The state of the store at the start of a CI job. A path whose privacy the cluster cannot tell is normally held
+    /// back. One that the job has made since is pushed, because it comes from no cache and from no earlier job.
     pub(crate) job_start: Option<StoreCheckpoint>,
 }
 
 impl PushPolicyEvaluator<'_> {
     /// Decides for each path of `closure`. `held_back` has the queue's other entries that earlier attempts held back.
+    /// Each entry names the inputs that blocked it, which matters once Nix has deleted its derivation.
     pub(super) async fn evaluate(
         &self,
         client: &Client,
@@ -62,7 +63,7 @@ impl PushPolicyEvaluator<'_> {
         for (input, PlannedPushPath { decision, .. }) in inputs.paths.iter_mut().zip(&planned) {
             let attributes = &mut input.attributes;
             attributes.is_queued = batch.contains_key(&input.path);
-            // A path is "missing" if this push would have to upload it. With `--no-closure`, only queued paths can be.
+            // `is_missing` means that this push would upload the path. With `--no-closure`, it sends only queued paths.
             attributes.is_missing = !matches!(
                 decision,
                 SendDecision::Cached | SendDecision::Upstream { .. }
@@ -104,14 +105,14 @@ impl PushPolicyEvaluator<'_> {
         statuses: Vec<PathCacheStatus>,
     ) -> Result<AttributeGatherer> {
         let store = self.store.clone();
-        let followed = spawn_blocking(move || -> Result<AttributeGatherer, NixError> {
+        let advanced = spawn_blocking(move || -> Result<AttributeGatherer, NixError> {
             gatherer.apply_lookups(&store, statuses)?;
             if gatherer.next_round().is_empty() {
                 gatherer.finish(&store)?;
             }
             Ok(gatherer)
         });
-        Ok(followed.await?.map_err(PushError::Inputs)?)
+        Ok(advanced.await?.map_err(PushError::Inputs)?)
     }
 
     /// Looks up seemingly private paths in the *upstreams* (public caches), and decides again. A local build of a path
@@ -144,8 +145,8 @@ impl PushPolicyEvaluator<'_> {
         client: &Client,
         round: &[GatheredPath],
     ) -> Result<Vec<PathCacheStatus>> {
-        // A path may appear twice: with its current contents (`valid`), and with unknown earlier ones that a build has
-        // used. A request may name it only once, so there are two requests.
+        // A path may appear twice: as it is in the Nix store now (`valid`), and with the unknown contents that it had
+        // when a build used it. A request may name a path only once, so each of the two groups gets its own.
         let (known, unknown) = round.iter().partition(|input| input.valid.is_some());
         let mut known = self.query(client, known).await?.into_iter();
         let mut unknown = self.query(client, unknown).await?.into_iter();
@@ -175,7 +176,8 @@ impl PushPolicyEvaluator<'_> {
     }
 
     /// Derives each input's status from a dry run's `reply`. Privacy takes a second query, which is sent only if this
-    /// push could expose private paths (`check_private`). A path is *published* if the cache has it, on any node.
+    /// push could expose private paths (`check_private`). A path is *published* if the cache has it on any node:
+    /// `reply.missing` lists what the queried node lacks, and `reply.published` those of them that the cluster has.
     async fn read_statuses(
         &self,
         client: &Client,

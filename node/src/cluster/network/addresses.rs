@@ -1,5 +1,6 @@
 //! Remembers the addresses of peers, and selects the addresses that this node publishes: in *tickets*, with which new
-//! machines join, and in its replicated log, which all members read. A *circuit* is an address behind a relay.
+//! machines join, and in its replicated log, which all members read. A *circuit* is an address behind a relay. A
+//! *public* address is a host name or an internet IP address. It is *likely public* if it is direct and not IPv6.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -96,7 +97,7 @@ pub(crate) fn own_addresses(context: &ClusterContext) -> Vec<Multiaddr> {
     others.retain(|address| !announced.contains(address));
     let ranks = interfaces::rank_addresses();
     let rank = |address: &Multiaddr| ip_of(address).and_then(|ip| ranks.get(&ip).copied());
-    // An address that belongs to no interface is on a relay, or was confirmed by peers.
+    // The ranks order the interfaces by their use to others. A relay's address, or one that peers saw, has none.
     others.sort_by_cached_key(|address| {
         let rank = rank(address).unwrap_or(AddressRank::EXTERNAL);
         (rank, is_circuit(address))
@@ -145,14 +146,14 @@ pub(crate) fn own_contact(context: &ClusterContext) -> MemberContact {
     MemberContact::new(&agent_string(config.name.as_deref()), addresses, hub)
 }
 
-/// Returns the addresses for a ticket: this node's best ones, those of other members, and this node's remaining ones.
-/// Any member can redeem a ticket with unlimited uses. Members that outsiders can reach come before other members.
+/// Returns the candidates for a ticket, which keeps only the first `Ticket::ADDRESSES_MAX`. This node's best addresses
+/// come first. Other members follow, the most reachable first, since any of them can redeem a ticket of unlimited uses.
 pub(crate) fn ticket_addresses(
     context: &ClusterContext,
     book: &AddressBook,
 ) -> Vec<(NodeId, Multiaddr)> {
     let mut others = Vec::new();
-    // Each connected peer contributes its best direct address (or its public ones), and one circuit.
+    // A connected peer contributes one circuit and its best direct address, or, if that is public, one of each kind.
     for peer in context.network.peers() {
         let (circuits, direct): (Vec<_>, _) =
             peer_addresses(&peer).into_iter().partition(is_circuit);
@@ -178,7 +179,7 @@ pub(crate) fn ticket_addresses(
     }
     // A temporary member is a CI job, which will be gone when the ticket is used.
     others.retain(|(_, node, _)| !context.view.is_temporary(*node));
-    // One offline member with a public address is included too, because it may only be restarting.
+    // One member with a public address but no open connection is included too, because it may only be restarting.
     let offline = context.view.members().into_iter().find_map(|member| {
         let node = member.node;
         if context.is_open(&node) || context.view.is_temporary(node) {
@@ -198,8 +199,8 @@ pub(crate) fn ticket_addresses(
     let mut own = own_addresses(context);
     let first_own_count = public_addresses(&own).len().max(1).min(own.len());
     let later_own = own.split_off(first_own_count);
-    // This node's next address may be the only one in the newcomer's network, so it goes into the ticket's last slot.
-    // It never displaces an address of the first other member.
+    // `own` now has this node's public addresses, or else its best one. Its next address may be the only one in the
+    // newcomer's network, so `later_own` starts at the ticket's last slot, unless the first other member needs that.
     let first_other_count = others.first().map_or(0, |(.., addresses)| addresses.len());
     let insert_at = (first_own_count + first_other_count).max(Ticket::ADDRESSES_MAX - 1);
     let with_own_id = |address| (context.me, address);
@@ -217,6 +218,7 @@ pub(crate) fn ticket_addresses(
 enum AddressDialRank {
     /// The address is public, and this node has dialed it from outside the peer's LAN.
     PublicRemote,
+    /// The address is likely public, but was dialed only from within the LAN. A `Public` one was not dialed at all.
     PublicDialed,
     Public,
     /// The address is public, but its member is not connected.
@@ -332,5 +334,4 @@ impl AddressScope {
     }
 }
 
-/// The maximum number of nodes with a saved address.
 const ADDRESSES_MAX: usize = 1024;

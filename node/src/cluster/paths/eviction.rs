@@ -23,7 +23,7 @@ enum CopyRole {
     /// The path's record and promise are not in the log yet.
     Unannounced,
     /// This node has promised the path, or nobody has, so this may be the last copy. The value says whether a copy in
-    /// the bucket allows the eviction. It is `Unconfirmed` if the bucket has yet to be checked.
+    /// the bucket allows the eviction. After `Unconfirmed`, the store has the bucket checked, and asks again.
     Needed(EvictDecision),
     /// Only other members have promised the path, or the cluster no longer lists it, or this node [`is_standalone`].
     Spare,
@@ -85,7 +85,7 @@ pub(crate) fn needs_handover(promises: &PromiseLedger, cache: &SharedCache, row:
     promises.must_keep(cache.id, row) && !is_safe_elsewhere(promises, cache, &row.info)
 }
 
-/// Returns whether this node could evict a path even if it had promised it, thanks to the bucket or an upstream.
+/// Returns whether an upstream or the bucket (even if `Unconfirmed`) has a path, so it can be evicted though promised.
 pub(crate) fn is_safe_elsewhere(
     promises: &PromiseLedger,
     cache: &SharedCache,

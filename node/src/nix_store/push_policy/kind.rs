@@ -35,26 +35,28 @@ impl<'a, S: NixStoreReader> PathClassifier<'a, S> {
         }
     }
 
-    /// Sets the kind of a path, and the attributes that depend on its files.
+    /// Sets the kind of a path, and the attributes that depend on its files. `valid` is its entry in Nix's database.
     pub(super) fn classify(&mut self, input: &mut GatheredPath) {
-        let text = input.derivation_text(self.store);
+        let drv = input.derivation_text(self.store);
         let valid = input.valid.as_deref();
         let is_text = match valid {
             Some(valid) => self.is_small_text(&valid.info),
-            // Nix has deleted the files. Guess that a `preferLocalBuild` output is text, unless it held a build back.
+            // Nix has deleted the files. A `preferLocalBuild` output is probably text, but this guess must not release
+            // a build that the path has held back before.
             None => {
-                text.as_deref().is_some_and(prefers_local) && !input.attributes.has_blocked_build
+                drv.as_deref().is_some_and(prefers_local) && !input.attributes.has_blocked_build
             }
         };
-        let kind = match (valid, &text) {
+        let kind = match (valid, &drv) {
             (Some(valid), _) if self.has_build_variables(&valid.info) => PathKind::Shell,
-            (_, Some(text)) => self.classify_derivation(text),
+            (_, Some(drv)) => self.classify_derivation(drv),
             (Some(valid), None) => self.classify_without_derivation(valid),
             (None, None) => PathKind::OtherBuild(NoPackageReason::MissingDerivation),
         };
         input.attributes.kind = kind;
         input.attributes.is_small_text = is_text;
         input.attributes.is_empty = valid.is_some_and(|valid| self.is_empty(&valid.info));
+        // A build is tooling only if it was made from tooling and public paths, so all its inputs must be known.
         input.attributes.may_be_tooling = match kind {
             PathKind::Source => is_text,
             PathKind::Package | PathKind::OtherBuild(_) => is_text && input.are_inputs_known,
@@ -83,8 +85,8 @@ impl<'a, S: NixStoreReader> PathClassifier<'a, S> {
         }
     }
 
-    /// The derivations among these that a shell has as inputs, perhaps through builds that are not packages. They can
-    /// be found before the shell is built, because Nix writes its derivation first.
+    /// The `derivations` that a shell uses, directly or through builds that are not packages. Their outputs may be the
+    /// shell's own files, with its secrets. This works before the shell is built, as Nix writes its derivation first.
     pub(super) fn named_by_shells(
         &mut self,
         derivations: BTreeSet<StorePath>,
@@ -93,7 +95,7 @@ impl<'a, S: NixStoreReader> PathClassifier<'a, S> {
         let mut todo = Vec::new();
         let mut seen = BTreeSet::new();
         let mut round = derivations.clone();
-        // First walk up through the referrers until shells are reached. A build that may be a package ends the walk.
+        // First walk up through the referrers to the shells. A build that may be a package (`is_uncertain`) stops this.
         while !round.is_empty() {
             let mut users = self.store.referrers(&round)?;
             users.retain(|user| user.name().ends_with(".drv") && seen.insert(user.clone()));
@@ -123,8 +125,8 @@ impl<'a, S: NixStoreReader> PathClassifier<'a, S> {
         Ok(&named & &derivations)
     }
 
-    /// Classifies a file (`Source`) or directory (`Tree`) that evaluation has added, or a build whose derivation is
-    /// missing. Without that, a download cannot be distinguished from the output of a content-addressed derivation.
+    /// Classifies a file (`Source`) or directory (`Tree`) that evaluation has added, or a build whose `.drv` file is
+    /// missing. Such a build is never a `Download`, as it could equally come from a content-addressed derivation.
     fn classify_without_derivation(&self, valid: &ValidPath) -> PathKind {
         let is_directory = is_directory(&self.store.location(&valid.info.path));
         let is_addressed = valid.is_content_addressed(&self.store.store_dir());

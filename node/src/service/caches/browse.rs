@@ -70,13 +70,13 @@ fn search_cache(
 ) -> Result<Vec<SizedPath>, StoreError> {
     let matches = |info: &PathInfo| has_words(&info.path, words);
     let mut found = Vec::new();
-    let mut here = Vec::new();
+    let mut local_hashes = Vec::new();
     let mut after = start;
     while found.len() <= LISTED_MAX {
         let rows = services.local.store.paths(&cache.name, after, PAGE)?;
         let Some(last) = rows.last() else { break };
         after = Some(*last.info.path.hash());
-        here.extend(rows.iter().map(|row| *row.info.path.hash()));
+        local_hashes.extend(rows.iter().map(|row| *row.info.path.hash()));
         let infos = rows.into_iter().map(|row| row.info);
         found.extend(infos.filter(matches).map(sized));
     }
@@ -95,11 +95,11 @@ fn search_cache(
         let hashes = cluster.view.directory().paths(shared.id, after, PAGE);
         let Some(last) = hashes.last() else { break };
         after = Some(*last);
-        // `is_hidden` means just removed. Matching the unverified record first saves `view.path`'s signature check.
+        // A hidden path was just removed. Only records whose name matches get the costly signature check (`view.path`).
         let records = hashes
             .iter()
             .filter(|hash| end.is_none_or(|end| **hash <= end))
-            .filter(|hash| here.binary_search(hash).is_err())
+            .filter(|hash| local_hashes.binary_search(hash).is_err())
             .filter(|hash| !cluster.finder.is_hidden(shared.id, hash))
             .filter(|hash| {
                 let record = cluster.view.unverified_path(shared.id, hash);
@@ -111,7 +111,6 @@ fn search_cache(
     Ok(found)
 }
 
-/// Like [`search_cache`], in this machine's Nix store.
 fn search_local_builds(
     services: &Services,
     cache: &Cache,

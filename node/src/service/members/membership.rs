@@ -40,7 +40,7 @@ use crate::sys::log::chain;
 use crate::sys::random::random;
 use crate::sys::task::blocking;
 
-/// Founds a cluster, and shares this node's public caches with it. It first cancels any join that is only waiting.
+/// Founds a cluster, and shares this node's public caches with it. It cancels a waiting join to get the lock.
 pub(crate) async fn init(
     services: &Arc<Services>,
     name: Option<String>,
@@ -88,7 +88,7 @@ pub(crate) async fn leave(
     let attached = attached.await?;
     let untaken = hand_over_attachments(&cluster.copier, attached, &cluster.exchange).await?;
     let logs = untaken.iter().filter(|key| key.starts_with(LOGS)).count();
-    // Announce the latest reads (*touches*) in every cache. Otherwise paths that only this node has used would expire.
+    // Announce all the latest reads (*touches*), unfiltered. Otherwise paths that only this node has used would expire.
     let retention = &parts.retention;
     let reads = retention.blocking(|retention| retention.announce_touches(|_, _| true));
     log_failure(reads.await);
@@ -106,7 +106,7 @@ pub(crate) async fn leave(
     })
 }
 
-/// Names the connected members that keep only their own paths, to explain why a handover was incomplete.
+/// Names the connected members, except CI jobs, that keep only their own paths. They explain an incomplete handover.
 fn members_taking_no_copies(cluster: &Cluster) -> Vec<String> {
     let mut members = cluster.context.connected();
     members.retain(|node| {
@@ -115,8 +115,8 @@ fn members_taking_no_copies(cluster: &Cluster) -> Vec<String> {
     members.iter().map(|node| cluster.name_of(*node)).collect()
 }
 
-/// Ends the membership, and makes the shared caches local. Only those that this node owns (it has their `owner_seed`)
-/// keep their signing key. The caller holds the membership lock.
+/// Ends the membership, and makes the shared caches local. Only those whose owner key (`owner_seed`) this node has keep
+/// their signing key, since the others belong to the cluster. The caller holds the membership lock.
 pub(crate) async fn detach(services: &Arc<Services>, cluster: Arc<Cluster>) -> Result<(), Failure> {
     let announcer = Arc::clone(&cluster.parts.announcer);
     // *Quarantines* (bans on bad paths) must outlast the membership. This may fail: leaving must work on a full disk.
@@ -157,9 +157,9 @@ pub(crate) async fn detach(services: &Arc<Services>, cluster: Arc<Cluster>) -> R
     done.await
 }
 
-/// Whether another machine uses or has used this node's id, as after a disk was cloned. The signs are a log with two
-/// histories, a log dropped as that of an ended CI job, or a detected clone. This node then takes a new id when it
-/// leaves, and gives up neither membership nor rights, since the other machine would lose them too.
+/// Whether another machine has used this node's id, as after a disk was cloned: the id's log has two histories, or the
+/// cluster has *forgotten* the id as a CI job that ended, or a clone was detected. This node then takes a new id when
+/// it leaves, and gives up neither membership nor rights, since the other machine would lose them too.
 async fn is_id_shared(cluster: &Cluster) -> bool {
     let clones = Arc::clone(&cluster.members.clones);
     cluster.view.has_forked(cluster.context.me)
@@ -184,12 +184,12 @@ pub(crate) async fn revoke(services: &Arc<Services>, node: &str) -> Result<Revok
     admins::require_admin(&cluster)?;
     let revocation = cluster.members.sign_revocation(RevokeTarget::Node(node))?;
     let was_admin = cluster.members.view().is_admin(&node);
-    let certified = cluster.view.directory().member(node).cloned();
+    let its_cert = cluster.view.directory().member(node).cloned();
     let members = Arc::clone(&cluster.members);
-    let known = revocation.clone();
+    let local_copy = revocation.clone();
     // The revocation proceeds even if the tickets cannot be withdrawn.
     let withdrawn = blocking(move || {
-        members.add_revocation(&known);
+        members.add_revocation(&local_copy);
         members.withdraw_tickets_of_revoked()
     });
     let withdrawn = withdrawn.await;
@@ -205,13 +205,13 @@ pub(crate) async fn revoke(services: &Arc<Services>, node: &str) -> Result<Revok
         let cache = services.local.caches.find_shared(&id);
         cache.map_or(name, |cache| cache.name.clone())
     };
-    // An *escrow* gives a cache's owner key to the administrators. Without one, nobody can change the cache any more.
+    // Nobody can change the revoked node's caches any more, unless an *escrow* gave their owner key to administrators.
     let mut orphaned = cluster.view.caches_created_by(node);
     orphaned.retain(|(id, _)| cluster.view.directory().escrows(*id).is_empty());
-    // The node may know a signing key if it was entitled to it, or was granted one in any key generation (0 or later).
+    // A signing key must be rotated if the node was entitled to it, or was granted one of any generation (0 or later).
     let mut exposed_caches = cluster.view.caches();
     exposed_caches.retain(|(id, _, config)| {
-        let was_entitled = certified
+        let was_entitled = its_cert
             .as_ref()
             .is_some_and(|certificate| certificate.scopes.may_sign(&config.genesis.name));
         (was_entitled || cluster.view.has_grant(*id, node, CacheRight::Sign, 0))
@@ -220,7 +220,7 @@ pub(crate) async fn revoke(services: &Arc<Services>, node: &str) -> Result<Revok
     // An open ticket admits any number of nodes, so the revoked machine could use it to join again under another id.
     let open_tickets = {
         let cluster = Arc::clone(&cluster);
-        blocking(move || ticket_withdrawals::open_tickets_for(&cluster, certified.as_ref())).await
+        blocking(move || ticket_withdrawals::open_tickets_for(&cluster, its_cert.as_ref())).await
     };
     // The reply also tells whether the revocation has yet to reach any member, and which paths now have no copy left.
     let unheard = cluster.is_log_undelivered().await;
@@ -269,7 +269,6 @@ pub(crate) fn require_no_cluster(services: &Services) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Creates a single-node cluster, and shares the local caches that `should_share` selects.
 pub(crate) async fn found_cluster(
     services: &Arc<Services>,
     name: Option<String>,

@@ -26,7 +26,7 @@ pub(crate) fn find_problems(
     let cluster = status.cluster.as_ref();
     // A node that its cluster shuts out reaches nobody, so absent members are then not reported as well.
     let shut_out = cluster.and_then(|cluster| check_membership(cluster, now));
-    let single = [
+    let results = [
         check_disk(&status.store),
         check_damage(&status.store),
         check_bucket(status),
@@ -45,7 +45,7 @@ pub(crate) fn find_problems(
         check_nix_store(&status.nix_store.offer),
         check_collection(gc, status.bucket.as_ref()),
     ];
-    let mut problems: Vec<_> = single.into_iter().flatten().collect();
+    let mut problems: Vec<_> = results.into_iter().flatten().collect();
     problems.extend(status.upstreams.iter().filter_map(check_upstream));
     problems.extend(status.upstreams.iter().filter_map(check_private_upstream));
     problems
@@ -191,7 +191,7 @@ fn check_announcing(cluster: &ClusterStatus) -> Option<Problem> {
     (cluster.paths_to_announce > 0).then(|| Notice.of(title, detail, "Leave the node running."))
 }
 
-/// Reports paths with too few copies: because no member has space, because copying has stalled, or as a mere backlog.
+/// Reports too few copies, due to lack of space, a stall or a backlog. A *server* is a member that keeps every path.
 fn check_copies(cluster: &ClusterStatus) -> Option<Problem> {
     let paths = cluster.paths_lacking_copies;
     let stalled = cluster.copies_stalled_seconds;
@@ -260,7 +260,7 @@ fn check_lost_paths(cluster: &ClusterStatus) -> Option<Problem> {
     Some(Warning.of(title, detail, hint))
 }
 
-/// Reports the paths that are missing on a member that is configured to keep all of them (`mesh.copies = "all"`).
+/// Reports the paths that this member lacks, although it is configured to keep all of them (`mesh.copies = "all"`).
 fn check_keeping_all(cluster: &ClusterStatus) -> Option<Problem> {
     if cluster.paths_without_room > 0 {
         let title = "This member cannot keep all paths, because it has no room";
@@ -350,7 +350,7 @@ fn check_relayed_members(peers: &[PeerView]) -> Option<Problem> {
     (!names.is_empty()).then(|| Notice.of(title, names.join(", "), "Upgrade attic-node on them."))
 }
 
-/// Reports the bucket's most basic fault. `is_other` means that objects are missing and were never seen there.
+/// Reports the bucket's most basic fault. `is_other` suggests a wrong bucket: it never showed the cluster's objects.
 fn check_bucket(status: &NodeStatus) -> Option<Problem> {
     let bucket = status.bucket.as_ref()?;
     let cause = bucket.trouble.as_ref().or(bucket.last_error.as_ref());

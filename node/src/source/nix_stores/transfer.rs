@@ -1,12 +1,11 @@
 //! Fetches one NAR from the Nix stores of several members, in *pieces* of 512 KiB.
 //!
-//! Each member issues *permits* for a limited number of pieces in flight. A piece goes to the first member with a free
-//! permit, so a faster member does more of the work. It is requested twice (*hedged*) only if another member is much
-//! faster, which none is when this node's own line is the bottleneck. A far member gets only the pieces that nearer
-//! members are late with. On slow links, pieces come as *deltas* against a *base*: an older version that both have.
+//! The link to each member has *permits* for a limited number of pieces in flight. A piece is requested from the first
+//! member with a free permit, so a faster member does more of the work. A late piece is also requested from another
+//! member (*hedged*). On slow links, pieces come as *deltas* against a *base*: an older version that both sides have.
 //!
-//! A member is *silent* if it has owed a reply for about a second, and *asleep* if for so long that it is given up. It
-//! is a *suspect* if it may have caused a wrong NAR. Its *tier* is its network distance, and a lower one is nearer.
+//! Only the whole NAR can be verified. If its hash is wrong, the download starts another *run* from the first piece. A
+//! sole sender is banned. Several senders become *suspects*, and the next runs use one member each to find the culprit.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -43,8 +42,7 @@ use crate::source::nix_stores::unhashed::UnverifiedPieceSenders;
 use crate::source::nix_stores::window::{DownloadPriority, PiecePermit, QueuedPiece};
 use crate::sys::task::{blocking, joined, spawn};
 
-/// Appends the pieces of a NAR to its download, in order. After a wrong NAR, the download starts another *run*, and the
-/// transfer narrows down which member is at fault.
+/// Appends the pieces of a NAR to its download, in order, and keeps the state that outlasts a run.
 pub(super) struct PieceTransfer {
     cache: CacheId,
     info: PathInfo,
@@ -55,6 +53,7 @@ pub(super) struct PieceTransfer {
     bases: Arc<DeltaBaseFinder>,
     /// Whether members must hash their copy before they send it in the first run, or only compare its size.
     first_check: CheckLevel,
+    /// The fetcher of the latest run.
     fetcher: Option<Arc<PieceFetcher>>,
 }
 
@@ -81,10 +80,10 @@ impl PieceTransfer {
     async fn fetch(&mut self, download: &Arc<Download>) -> Result<(), DownloadError> {
         let nar = self.info.nar_hash;
         let mut members = self.members.iter();
-        let is_suspect = members.any(|member| member.suspected_nar() == Some(nar));
+        let has_suspect = members.any(|member| member.suspected_nar() == Some(nar));
         // Later runs must find the culprit. They allow no unhashed copies or deltas, which can be wrong by accident.
         let is_first = self.fetcher.is_none();
-        let check = if is_first && !is_suspect {
+        let check = if is_first && !has_suspect {
             self.first_check
         } else {
             CheckLevel::Hash
@@ -104,7 +103,7 @@ impl PieceTransfer {
             cache: self.cache,
             info: self.info.clone(),
             members: Mutex::new(self.members.clone()),
-            members_used_max: if is_suspect { 1 } else { self.members.len() },
+            members_used_max: if has_suspect { 1 } else { self.members.len() },
         });
         self.fetcher = Some(Arc::clone(&fetcher));
         // The base for deltas is sought now, because the search would otherwise occupy a piece's permit.
@@ -120,8 +119,8 @@ impl PieceTransfer {
         while let Some(piece) = pieces.next().await {
             let (sender, block) = joined(piece)?;
             self.senders.insert(sender.link.node, sender);
-            // Clients get no unverified bytes, unless that takes so long that Nix would give up. Then the senders must
-            // hash their copies, and all but the NAR's end is released.
+            // The download may withhold all bytes until the NAR is verified, but Nix gives up if that takes too long.
+            // So after a minute the senders hash their copies (`confirm`), and clients may read all but the last block.
             if fetcher.unhashed.is_overdue() {
                 if !fetcher.unhashed.confirm().await {
                     return Err(DownloadError::WrongNar);
@@ -149,13 +148,14 @@ impl NarTransfer for PieceTransfer {
         self.bases.remember(self.cache, &self.info, senders);
     }
 
-    /// Returns whether to run again. After a wrong NAR from several senders, each run tests one of them alone.
+    /// Returns whether to run again, which happens only after a wrong NAR. Each member may need one run to test it.
     fn on_failure(&mut self, error: &DownloadError) -> bool {
         let (DownloadError::WrongNar, Some(fetcher)) = (error, &self.fetcher) else {
             return false;
         };
         if fetcher.unhashed.suspect_all() || fetcher.decoder().is_some() {
-            // An unhashed copy or the local base may be damaged, so nobody is banned, and the count of runs restarts.
+            // The run used an unhashed copy (`suspect_all` returns true) or a local base. Either may be damaged by
+            // accident, so nobody is banned, and the run does not count.
             self.runs = 0;
             return true;
         }
@@ -169,7 +169,7 @@ impl NarTransfer for PieceTransfer {
     }
 }
 
-/// Fetches the pieces of one run from the members that are left.
+/// Fetches the pieces of one run.
 struct PieceFetcher {
     priority: Arc<DownloadPriority>,
     download: Arc<Download>,
@@ -183,7 +183,7 @@ struct PieceFetcher {
     info: PathInfo,
     /// The members that have not failed yet.
     members: Mutex<Vec<Arc<MemberStore>>>,
-    /// How many members are used at once. After a wrong NAR from several members it is one, to find the culprit.
+    /// How many members are used at once. It is one if there are suspects, to find the culprit.
     members_used_max: usize,
 }
 
@@ -228,7 +228,8 @@ impl PieceFetcher {
         windows.any(|window| window.has_delivered_within(STALL_MAX))
     }
 
-    /// Waits until all members are asleep. That ends all pieces after one timeout, instead of one after the other.
+    /// Waits until all members are *asleep*, which means that they have owed a reply for longer than any request waits.
+    /// All pieces then fail together, instead of timing out one after the other.
     async fn until_all_asleep(&self) {
         let is_asleep = |member: &Arc<MemberStore>| member.link.is_asleep();
         let are_asleep = |all: &[Arc<MemberStore>]| !all.is_empty() && all.iter().all(is_asleep);
@@ -237,8 +238,8 @@ impl PieceFetcher {
         }
     }
 
-    /// Requests a piece, and requests it from one more member whenever the earlier requests take too long. A member
-    /// that is busy or whose request was lost is tried again later. One that sends no valid piece leaves this run.
+    /// Requests a piece, from one more member whenever it is late. A lost request is repeated, and a member that sends
+    /// no valid piece leaves this run. Returns `RequestPostponed` if a member is busy and no other request is open.
     async fn request_with_hedging(
         &self,
         number: u64,
@@ -289,8 +290,9 @@ impl PieceFetcher {
 
     /// Waits for a permit of a member that is not in `requested_from`. Returns `None` if no such member is left.
     ///
-    /// A member is used at once if no responsive one is nearer or has the request already. Otherwise the piece must be
-    /// overdue: it has taken `OUTRUN_FACTOR` times as long as this member would need. Very slow members come last.
+    /// A member defers to nearer ones (of a lower `tier`) and to those that have the request already, unless they are
+    /// *silent*: they have owed a reply for about a second. It steps in once the piece has taken `OUTRUN_FACTOR` times
+    /// as long as it would need itself. Members that only share this node's slow line differ by less than that factor.
     async fn next_permit(
         &self,
         requested_from: Vec<NodeId>,
@@ -378,7 +380,7 @@ impl PieceFetcher {
             }
             Some(_) | None => false,
         };
-        // `admit` notes who is to blame if the NAR turns out wrong. It refuses if the sender's copy proves damaged.
+        // `admit` records the sender in case the NAR is wrong. If a hash is required by now, it has the copy hashed.
         if is_unhashed && !self.unhashed.admit(&peer).await {
             reply = Some(NixStoreReply::Unavailable);
         }

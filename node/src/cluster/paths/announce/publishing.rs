@@ -1,8 +1,8 @@
 //! Implements [`ClusterPublishing`], through which a local cache queries the cluster and announces its pushed paths.
 //!
-//! Each member appends *records* of its changes to its log, and the *directory* (`view`) is the state of all logs. The
-//! *outbox* is a file of pending announcements. A *version* is one NAR of a path, named by a short hash (`NarTag`). A
-//! *quarantine* is the removal of a path that also keeps automatic pushes from bringing it back.
+//! Each member appends *records* of its changes to its log, and the *directory* (`view`) is the state of all logs. A
+//! *version* is one NAR of a path, named by a short hash (`NarTag`). A *quarantine* is a removal that automatic pushes
+//! must not undo. The *outbox* is a file that lists paths until they are announced, so that a crash loses none.
 
 use std::io;
 
@@ -18,6 +18,7 @@ use crate::cluster::membership::members::now;
 use crate::cluster::paths::announce::PathAnnouncer;
 
 impl ClusterPublishing for PathAnnouncer {
+    /// Whether the other members accept this node's records for the cache.
     fn is_accepted(&self, id: CacheId) -> bool {
         self.writer.may_write(id)
     }
@@ -93,8 +94,8 @@ impl ClusterPublishing for PathAnnouncer {
     }
 
     fn is_awaiting_read_key(&self) -> bool {
-        // A private cache's records are encrypted with its *read key*. Without it, the cache is *unopened* (or
-        // undecrypted), and even its name is unknown. An administrator never waits, since it can derive every such key.
+        // A private cache's records, even its name, are encrypted with its *read key*. Caches whose key this node lacks
+        // are called unopened or undecrypted. An administrator never waits, since it can derive every such key.
         if self.view.count_unopened_caches() == 0 || self.members.is_admin() {
             return false;
         }
@@ -102,13 +103,15 @@ impl ClusterPublishing for PathAnnouncer {
             return false;
         };
         let directory = self.view.directory();
-        // An administrator sends (*grants*) a member all its keys as soon as it knows of it, but a temporary member (a
-        // CI job) starts without waiting for them. A key is due only if the rights (`scopes`) may match such a cache.
+        // An administrator sends (*grants*) a member all its keys once it knows of it, so no more will come. Only a
+        // temporary member (a CI job) starts before they arrive. A key can be due only if this node's rights (`scopes`)
+        // have a wildcard or name an unknown cache, since either may mean an undecrypted one.
         let has_all_grants =
             directory.is_known_to_admin(self.view.me) && !directory.is_temporary(self.view.me);
         !has_all_grants && directory.may_cover_undecrypted(&certificate.scopes)
     }
 
+    /// The Unix time to record for a push now. It is later than every known removal of the path.
     fn push_time(&self, id: CacheId, hash: &StorePathHash) -> u64 {
         self.view.push_time(id, hash, now()).0
     }

@@ -1,9 +1,9 @@
 //! Removes paths from the cluster when a user requests it, and deletes this node's copies of removed paths.
 //!
-//! A removal is two records in this node's replicated log: a *tombstone*, which names the path and the time, so that
-//! members do not announce their copies again, and a `Remove`, which lists the ids (*dots*) of the path's records. A
-//! *quarantine* is a removal that also blocks automatic pushes. It names the path's known NARs, or *versions*. The
-//! *directory* is the state derived from all members' logs, and the *outbox* lists the paths yet to be announced.
+//! A removal is two records in this node's replicated log. A `Remove` cancels the records that announced the path, by
+//! their ids (*dots*). A *tombstone* names the path and a time, so that members do not announce earlier pushes again. A
+//! *quarantine* is a removal that also blocks automatic pushes, and its tombstone lists the known NARs (*versions*).
+//! The *directory* is the state derived from all members' logs, and the *outbox* lists the paths yet to be announced.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -60,7 +60,7 @@ impl PathAnnouncer {
             }
         }
         for hash in hashes {
-            // `at` is `now`, or the time of the path's last push if that is later. Each time needs its own tombstone.
+            // To cover the last push, `at` is that push's time if it is later than `now`. A tombstone has one time.
             let (records, at) = self.view.records_to_remove((cache.id, *hash), now)?;
             dots.extend(records);
             by_time.entry(at).or_default().push(*hash);
@@ -152,7 +152,7 @@ impl PathAnnouncer {
         commit
     }
 
-    /// Runs [`Self::complete_legacy_removal`] for every path with a removed record, or a live record and a tombstone.
+    /// Runs [`Self::complete_legacy_removal`] for every path whose removal may be incomplete.
     pub(crate) fn review_removals(&self) {
         for cache in self.local.caches.shared() {
             let paths = self.view.directory().removals_to_review(cache.id);
@@ -162,8 +162,9 @@ impl PathAnnouncer {
         }
     }
 
-    /// Completes a removal in a cluster with older releases. Those write no tombstones, and they still serve *stale*
-    /// records, which are under quarantine or only repeat a removed push. So this adds the tombstone and removes them.
+    /// Completes a removal in a cluster with older releases, which know no tombstones. If one of them removed the path,
+    /// this adds the tombstone. It also removes the *stale* records, which only they still serve: those that repeat a
+    /// removed push or are under quarantine. Without the right to write the cache, a node removes only its own records.
     pub(crate) fn complete_legacy_removal(&self, id: CacheId, hash: &StorePathHash) {
         let stale = self.view.stale_renewals(id, hash);
         let tombstones = self.view.missing_tombstone(id, hash);
@@ -185,7 +186,8 @@ impl PathAnnouncer {
         }
     }
 
-    /// Deletes a stored path, unless its `status` has changed or it is being pushed. Returns whether the path is gone.
+    /// Deletes a stored path, unless it is being pushed, or its `status` in the directory has changed since the caller
+    /// read it. It then withdraws this node's *promise* to the cluster to keep a copy. Returns whether it is gone.
     pub(crate) fn delete_row(
         &self,
         cache: &SharedCache,
@@ -198,7 +200,7 @@ impl PathAnnouncer {
         let Some(stored) = self.local.store.listed_path(&cache.name, hash)? else {
             return Ok(true);
         };
-        // The outbox stays locked until the row is deleted, because a push writes the outbox and then looks up the row.
+        // A push writes the outbox and then looks up the row, so under this lock it is seen here or finds the row gone.
         let outbox = self.outbox.lock();
         if outbox.read().contains(cache.id, hash)
             || stored.info.nar_hash != row.info.nar_hash
