@@ -6,14 +6,12 @@
 //! 1. The source's [`NarTransfer`](remote::NarTransfer) delivers parts ([`block`]s) to temporary files (the [`spool`]).
 //! 2. [`verify`] checks the blocks. Clients read meanwhile, but a [`DownloadReader`](reader::DownloadReader) withholds
 //!    the end until the complete NAR is verified.
-//! 3. If the NAR is to be *kept* (`keep_as` names a cache and a path), the [`store_queue`] stores it and [`publish`]
-//!    adds its paths to their caches. No client waits for that.
+//! 3. If `keep_as` names a cache and a path, the [`store_queue`] stores the NAR and [`publish`] adds its paths to their
+//!    caches. No client waits for that. The node of a CI job takes this step [only on request](Downloads::set_ci_job),
+//!    so `is_kept`, which means that the NAR is stored unasked, is false there.
 //!
 //! A *pass-through* skips the spool and the third step: its blocks stay in memory until its only reader has taken them.
-//! It serves NARs for which there is no disk space, and large NARs from members that are not to be kept.
-//!
-//! The node of a CI job [stores a NAR only on request](Downloads::set_ci_job). It still uses the spool, which is faster
-//! than a pass-through, and skips only the third step.
+//! It is slower, and serves NARs for which there is no disk space, and large NARs from members that have no `keep_as`.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -64,7 +62,7 @@ pub(crate) struct Downloads {
     table: Mutex<DownloadTable>,
     storage: Arc<SharedBlockStorage>,
     store_queue: StoreQueue,
-    /// Limits concurrent publications. Each blocks a thread until the cluster's log is written, which needs one too.
+    /// Limits concurrent publications. Each blocks a pool thread on the log's writer, which needs a free thread itself.
     publish_permits: Semaphore,
     /// Limits the memory of all pass-throughs together, with one permit for each byte.
     pass_through_memory: Arc<Semaphore>,
@@ -134,7 +132,7 @@ impl Downloads {
         nar: Arc<dyn RemoteNar>,
     ) -> Result<DownloadHandle, DownloadError> {
         let spec = nar.spec();
-        // The spool is needed for a NAR that is kept, or that clients may read only once it is verified. An upstream's
+        // The spool is needed if the NAR may be stored, or if clients may read it only once verified. An upstream's
         // file cannot be resumed, so a client that repeats its request has to be able to join the same download.
         let needs_spool = spec.keep_as.is_some()
             || spec.withheld == WithheldBytes::Everything
@@ -146,13 +144,12 @@ impl Downloads {
         }
     }
 
-    /// Returns whether the NAR is to be kept, and fits into both the spool and the store, even on a CI job's node.
+    /// Returns whether storing the NAR could be requested now: it has `keep_as`, and fits into the spool and the store.
     pub(crate) async fn can_keep(&self, spec: &DownloadSpec) -> bool {
         spec.keep_as.is_some() && self.has_space_with_spooled(spec).await
     }
 
-    /// Returns whether a client's NAR fits beside those in the spool. Only a NAR that is kept needs space in the store,
-    /// so `keep_as` is ignored on a CI job's node.
+    /// Returns whether a NAR can be spooled for a client. It needs space in the store too only if it is stored unasked.
     pub(crate) async fn has_space(&self, spec: &DownloadSpec) -> bool {
         let mut spec = *spec;
         if !self.storage.is_kept(&spec) {
@@ -161,6 +158,7 @@ impl Downloads {
         self.has_space_with_spooled(&spec).await
     }
 
+    /// Returns whether the NAR is in the spool already, or fits on the disk together with all NARs that are.
     async fn has_space_with_spooled(&self, spec: &DownloadSpec) -> bool {
         let len = {
             let table = self.table.lock();
@@ -349,7 +347,7 @@ impl DownloadTask {
         }
     }
 
-    /// Waits until a caller requests storing (`is_urgent`). Returns false if the download is abandoned or stopped.
+    /// Waits until a caller requests storing, which sets `is_urgent` and needs `keep_as`. Returns false if none does.
     async fn wait_for_store_request(&self) -> bool {
         let Self(downloads, download) = self;
         let requested = download.until(|state| state.is_urgent.then_some(()));

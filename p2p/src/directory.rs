@@ -6,8 +6,8 @@
 //!
 //! - A record is permanently identified by its [`RecordId`], or *dot*. A removal names the dots of a path's records, so
 //!   a concurrent push survives and a replay cannot restore a removed path.
-//! - A removal on request also leaves a *tombstone* with its time. A record that republishes a push from before that
-//!   time has no effect, even though the removal could not name its dot ([`Directory::removed_since`]).
+//! - A user's removal, unlike an expiry, also leaves a *tombstone* with its time. It cancels records that republish an
+//!   earlier push, whose dots the removal could not know ([`Directory::removed_since`]).
 //! - Each log is folded in order, without gaps. A segment that names records of another log waits for them
 //!   ([`SegmentRejection::Waiting`]). Checkpoints (compacted logs) that name each other take effect together.
 //! - Trust is checked at query time, against the certificates and keys valid then. A certificate counts only in its own
@@ -98,8 +98,8 @@ pub const FOLD_VERSION: u64 = 7;
 /// In-memory indexes of the records of all logs. Their entries (*rows*) number nodes as `u32` and caches as `u16`, and
 /// shorten the hashes of NARs and paths to *tags* of 8 bytes.
 ///
-/// Every row names the log that it came from, so one log can be taken out and folded again. Only
-/// forks, revocations and the lists of ended CI jobs outlast their log.
+/// Every row names the log that it came from, so one log can be taken out and folded again. Proofs of forks,
+/// revocations and the lists of ended CI jobs stay even then, because they must never be undone.
 ///
 /// Only `fold.rs` and `fold/` change the directory, through the `fold_…` methods in the file of each kind of record.
 /// Each change ends in `finish_fold`, which reports it. All other methods only read, except `refold`, which replaces
@@ -120,7 +120,7 @@ pub struct Directory {
     promises: BTreeMap<CacheId, HolderIndex>,
     removals: SortedSet<RemovalRow>,
     tombstones: SortedSet<Tombstone>,
-    /// The NARs that each *quarantine* (a removal as bad) names. Older programs omit them, as does the digest.
+    /// The NARs that each *quarantine* (a removal as bad) bans. Older releases lack this, so the digest leaves it out.
     quarantined_versions: BTreeMap<Tombstone, Vec<NarTag>>,
     notes: SortedSet<AddedSignaturesRow>,
     /// The names of retired signing keys, by cache and author. They come from notes, the records that re-sign paths.
@@ -145,7 +145,7 @@ pub struct Directory {
     forks: PermanentStatements<NodeId, ForkProof>,
     revocations: PermanentStatements<(RevokeTarget, [u8; 32]), Signed<Revocation>>,
     forgotten: ForgottenJobs,
-    /// Set when a new revocation or fork may require truncating a log at its *cut*, or removing it.
+    /// Set when a new revocation or fork may require taking some or all of a log's records out again.
     has_new_cut: bool,
     /// The authors whose checkpoint may be waiting for other logs.
     pending_checkpoints: BTreeSet<u32>,
@@ -256,8 +256,8 @@ impl Directory {
         Ok(directory)
     }
 
-    /// Rebuilds the directory from the stored logs with the current keys. `inherit` keeps the fork proofs, revocations
-    /// and lists of ended jobs that no log has. Returns false and changes nothing if the rebuild gets less far in some
+    /// Rebuilds the directory from the stored logs with the current keys, keeping the fork proofs, revocations and
+    /// lists of ended jobs that no log has. Returns false and changes nothing if the rebuild gets less far in some
     /// log, because the folded position of a log must never move back.
     ///
     /// **Errors**: the log cannot be read. The directory is unchanged.
@@ -289,7 +289,7 @@ impl Directory {
     }
 
     /// The number of the next segment of `node` to fetch. It is ahead of the folded log while a checkpoint is received
-    /// but not yet in force, because it arrives without the earlier segments or waits for other logs.
+    /// but not yet folded, because some of its segments are still missing or it waits for other logs.
     pub fn next_missing_seq(&self, node: NodeId) -> u64 {
         self.author(node)
             .map_or(1, |author| author.received().seq + 1)
@@ -451,7 +451,7 @@ struct AddedSignaturesRow {
 struct AttachmentRow {
     cache: u16,
     hash: [u8; 20],
-    /// The first bytes of the key's hash.
+    /// The first bytes of the hash of the attachment's key, such as `log/<derivation>`.
     key: [u8; 8],
     author: u32,
     position: RecordPosition,

@@ -1,8 +1,8 @@
 //! Uploads the batches of a push: reads each NAR once, queries the node, sends the missing chunks, and commits.
 //!
 //! A *batch* is some paths that are committed together. Its NARs are read in *windows* of a few MiB of chunks. The node
-//! keeps uploaded chunks in a *session* until the commit. For a chunk that it has from elsewhere, the client sends a
-//! *proof*: a keyed hash that shows that it has the bytes. `todo` and `at` are indexes into `BatchUploader::paths`.
+//! keeps uploaded chunks in a *session* until the commit. Knowing a chunk's id must not give access to it, so for the
+//! chunks that it does not send, the client gives a *proof*: a keyed hash that shows that it has the bytes.
 //!
 //! A batch is sent in *rounds*. After a transient failure (a lost session, lost chunks, or a chunk that another batch
 //! failed to send), the next round rereads the NARs and sends only the missing chunks. If the node runs out of space,
@@ -41,7 +41,8 @@ use crate::push::session::{AssignedChunks, ChunkAction, RenewableSession, Upload
 use crate::push::state::PushState;
 use crate::push::window::{ChunkWindow, UnreadablePath, WindowChunk, WindowPool, read};
 
-/// A push in progress.
+/// A push in progress. In its methods, `todo` lists a batch's unfinished paths, and each entry (`at`) indexes `paths`.
+/// `uploads` runs parallel to `todo`, and the `path` of a chunk or of a read error is a position in those two.
 pub(super) struct BatchUploader {
     pub(super) client: Client,
     pub(super) sessions: RenewableSession,
@@ -202,13 +203,13 @@ impl BatchUploader {
                     }
                 }
                 CommitOutcome::MissingChunks { missing } => {
-                    let chunk = |&at: &u32| upload.chunks.get(at as usize);
+                    let chunk = |&index: &u32| upload.chunks.get(index as usize);
                     let lost = missing.iter().filter_map(chunk);
                     session.sent_chunks.mark_missing(lost);
                     todo.push(at);
                 }
                 CommitOutcome::Rejected { message } => {
-                    // A full node may have kept chunks of the last body without recording them.
+                    // On a full node, paths are committed in case all their chunks have fit. This one's have not.
                     let reason = match self.state.stop_reason() {
                         Some(no_space) if self.state.is_node_full() => no_space,
                         _ => message,
@@ -336,7 +337,8 @@ impl BatchUploader {
         Ok(())
     }
 
-    /// Queries the node for unknown chunks, then assigns every chunk an action.
+    /// Asks the node about chunks that are new to the session, with a proof for each if it demands that. Returns each
+    /// chunk's action, and a claim on those to send, which keeps other batches from sending them too.
     async fn decide(
         &self,
         session: &UploadSession,
@@ -575,6 +577,7 @@ async fn cause_of_loss(mut sending: JoinSet<Result<(), AttemptError>>) -> Attemp
 /// State of one path in a round.
 struct PathUpload {
     chunks: Vec<ChunkId>,
+    /// One proof over all chunks of the path that the node has from elsewhere. It goes into the commit.
     proof: Option<PossessionHasher>,
     read_bytes: u64,
     /// Plain bytes of the chunks that were sent for it.

@@ -9,7 +9,7 @@
 //! cluster/owners/<id>    keys of caches this node owns, 0600
 //! cluster/readers/<id>   keys to read private caches, 0600
 //! cluster/peers          addresses under which others were reached
-//! cluster/own-addresses  addresses that this node has had; if it is a clone, its original may run there
+//! cluster/own-addresses  addresses that this node has had; if its data was copied, the original may run there
 //! cluster/cloned         exists once a clone (a second process with this node's identity) has run
 //! cluster/joining        the ticket's addresses; exists until the first sync is complete
 //! cluster/names          the names of other nodes
@@ -22,7 +22,7 @@
 //! cluster/certificate    this node's certificate; the node is in a cluster when it is there
 //! ```
 //!
-//! An *owner key* signs a cache's configuration. Its only other copy, the *escrow*, is encrypted to the cluster key. An
+//! An *owner key* signs a cache's configuration. The *escrow* is a spare copy, encrypted to the cluster key. An
 //! *epoch key* is one generation of a private cache's read key. A node that leaves keeps both keys of its own caches in
 //! `left/<cluster id>/owners` and `readers`, and restores them when it rejoins.
 //!

@@ -232,7 +232,7 @@ impl UpstreamSource {
         None
     }
 
-    /// Wraps a narinfo for the resolver. It counts as confirmation that the upstream has the NAR.
+    /// Wraps a narinfo as a lookup result. `is_confirmed` is set, since the narinfo says that the upstream has the NAR.
     fn remote_path(
         &self,
         cache: &Arc<Cache>,
@@ -268,7 +268,7 @@ impl UpstreamSource {
     }
 
     /// Sets the gauges and labels of the upstreams' metrics. Anybody may read those, so a label shows the URL only if
-    /// the upstream needs no login and serves a cache that needs none either (`is_public`).
+    /// some upstream with that URL needs no login, and serves one of the node's caches that needs none either.
     pub(crate) fn update_metrics(&self, caches: &CacheRegistry) {
         let all = &self.lookups.upstreams;
         for upstream in all {

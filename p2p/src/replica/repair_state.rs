@@ -1,7 +1,7 @@
 //! The state of a node's self-repair. Each member's log is a hash chain of signed *segments*, numbered by `seq`. A node
 //! verifies its copies of the logs daily, and fetches damaged segments again. The *directory* is the cluster's state,
 //! derived from the logs. Peers compare theirs by a digest of each of its 256 *shards*. After a mismatch, a node
-//! *refolds*: it derives its directory again. If the digest stays the same, the peer is wrong.
+//! *refolds*: it derives its directory again. If the digest stays the same, its own was sound, so the peer is wrong.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,7 +17,7 @@ pub struct RepairStats {
     pub damaged: usize,
     /// Segments repaired.
     pub repaired: u64,
-    /// Times the whole log was verified.
+    /// Completed verifications of all logs.
     pub verified: u64,
     /// Refolds triggered by a mismatch.
     pub refolded: u64,
@@ -33,7 +33,7 @@ pub(super) struct RepairState {
     pub(super) compare_at: Option<UnixMillis>,
     /// The next shard to compare.
     pub(super) shard: u8,
-    /// When the log is verified next.
+    /// When the logs are verified next.
     pub(super) verify_at: Option<UnixMillis>,
     pub(super) verification: Option<LogVerification>,
     /// The damaged segments that were already applied to the directory, by author and number.
@@ -83,7 +83,7 @@ pub(super) struct VerificationCursor {
 }
 
 impl RepairState {
-    /// On overflow, later segments are kept, since a fetched segment is checked against the id in its successor.
+    /// On overflow, drops the lowest entry. Repair works backwards, checking a segment against the id in its successor.
     pub(super) fn mark_damaged(&mut self, node: NodeId, seq: u64) {
         self.damaged.insert((node, seq));
         if self.damaged.len() > DAMAGED_MAX {
@@ -92,6 +92,7 @@ impl RepairState {
         }
     }
 
+    /// When the next timed step is due. Comparisons need no timer, since they run as part of a sync with a peer.
     pub(super) fn next_wake(&self, has_peers: bool) -> Option<UnixMillis> {
         let verify = match &self.verification {
             Some(verification) => Some(verification.next_step),

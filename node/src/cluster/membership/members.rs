@@ -5,8 +5,8 @@
 //! Rights are a role and *scopes*, which name the caches that a member may read and write. Each member publishes such
 //! statements as records in its replicated *log*, and the *directory* is the state that follows from all logs.
 //!
-//! A *counted* ticket has limited uses, which its issuer tracks as an *invite*. An *open* ticket has no such limit. The
-//! *genesis* is the record that founded the cluster. Secrets for a member are encrypted to its public *sealing key*.
+//! A *counted* ticket has limited uses, which its issuer tracks as an *invite*; an *open* one has no limit. A ticket is
+//! identified by its public key, typed as a `NodeId`. The *genesis* is the record that founded the cluster.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -49,7 +49,7 @@ use crate::sys::random::random;
 
 /// This node's credentials, the revocations and rights that it knows, and the tickets that it has issued.
 ///
-/// The gate reads it through [`HandshakeGateBackend`]; the jobs in `jobs/member/` and the membership commands change it. A
+/// The gate reads it through [`HandshakeGateBackend`]. Background jobs and the membership commands change it. A
 /// revocation or a change of rights takes effect here at once, even before a log has it. The node counts as an
 /// administrator only while it has the cluster key and no signed rights say otherwise.
 pub(crate) struct MembershipState {
@@ -177,6 +177,7 @@ impl MembershipState {
         if let Some(rights) = view.rights_of(&node) {
             return rights.scopes.is_keyless() || directory.is_keyless_member(node);
         }
+        // Rights override certificates. Without any, this node's own certificate counts before its log has it.
         let has_keyless_certificate = self
             .certificate()
             .is_some_and(|own| own.value().scopes.is_keyless());
@@ -187,7 +188,7 @@ impl MembershipState {
         self.view.read().is_issuer
     }
 
-    /// Returns the cluster key. A former administrator still has it until it has handed it over.
+    /// Returns the cluster key. A demoted administrator keeps it until another administrator is known to have it.
     pub(crate) fn cluster_key(&self) -> Option<ClusterKey> {
         self.cluster_key.read().clone()
     }
@@ -233,7 +234,8 @@ impl MembershipState {
         Ok(())
     }
 
-    /// Signs new rights for `node`. They take effect here at once, and the caller must append them to the log.
+    /// Signs new rights for `node`, which are an ordinary member's unless `change` adjusts them. They take effect here
+    /// at once, and the caller must append them to the log.
     pub(crate) fn sign_rights(
         &self,
         key: &ClusterKey,
@@ -460,6 +462,7 @@ impl MembershipState {
         })?
     }
 
+    /// Certifies a node that joins with a counted ticket. Secrets for it will be encrypted to its `sealing_key`.
     fn redeem_ticket(
         &self,
         invite: NodeId,
@@ -502,8 +505,8 @@ impl MembershipState {
         self.certify_self(now())
     }
 
-    /// Renews this node's certificate at once, after it has become an administrator. When the log has the new
-    /// certificate, the node installs the keys of all caches.
+    /// Renews this node's certificate at once, after it has become an administrator, by treating it as due. The new one
+    /// has the wider rights, so the node installs the keys of all caches as soon as the log has it.
     pub(crate) fn force_own_renewal(&self) -> Result<(), ClusterFileError> {
         self.certify_self(UnixTime(u64::MAX))
     }
@@ -576,6 +579,7 @@ impl GateBackend for HandshakeGateBackend {
     fn adopt(&self, certificate: Signed<Certificate>) {
         let is_member = self.0.certificate().is_some();
         self.0.set_certificate(certificate.clone());
+        // A joining node must not save it yet, since that file marks the membership as complete.
         if is_member {
             let members = Arc::clone(&self.0);
             spawn_blocking(move || members.save_certificate(&certificate));
@@ -675,9 +679,7 @@ pub(crate) enum MemberAdminError {
     File(#[from] ClusterFileError),
 }
 
-/// The maximum number of peers whose certificate is remembered.
 const PRESENTED_MAX: usize = 1024;
-/// The maximum number of nodes whose refusal is remembered.
 const REFUSALS_MAX: usize = 64;
 
 #[cfg(test)]

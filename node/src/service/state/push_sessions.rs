@@ -2,7 +2,7 @@
 //!
 //! A session's *lease* protects the chunks (parts of NARs) that it queried or sent from garbage collection. Knowing a
 //! chunk's id must not give access to it. So for every chunk that it did not upload, the client must *prove* possession
-//! by a hash keyed with the session's random `challenge`. A non-admin must do so before the node confirms having it.
+//! by a hash keyed with the session's random `challenge`. Non-admins must do so even to ask whether it is here.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -26,8 +26,8 @@ mod planned;
 
 /// The open sessions. At the limit, abandoned sessions are ended; if that is not enough, new ones are refused.
 ///
-/// A client may use no more sessions or memory than remain free, which is at most half. So however many tokens it has,
-/// it cannot starve other clients. Memory is counted in chunk ids.
+/// A client may hold no more sessions or memory than it leaves free, and so at most half. Its tokens share that limit,
+/// so it cannot starve other clients. Memory is counted in chunk ids, and a client is its tokens' issuer and subject.
 pub(crate) struct PushSessionTable {
     max: usize,
     idle: Duration,
@@ -335,10 +335,10 @@ impl Session {
 impl Drop for Session {
     fn drop(&mut self) {
         let uploads = self.uploads.get_mut();
-        let shown = uploads.frames.len() + uploads.proven.len();
+        let proven = uploads.frames.len() + uploads.proven.len();
         let listed = self.lists.get_mut().len;
         let committed = IDS_PER_COMMITTED * self.commits.len();
-        self.usage.release(shown + listed + committed);
+        self.usage.release(proven + listed + committed);
     }
 }
 

@@ -52,7 +52,7 @@ impl StalledWork {
                 let dir = services.local.data.queue();
                 let queue = own_builds::read_queue(services);
                 let privacy = LazyCell::new(|| services.local.privacy.now());
-                let is_private =
+                let is_in_private_cache =
                     |hash: &StorePathHash| !privacy.hash_only_inputs(hash).stored_in.is_empty();
                 let cluster = services.cluster.get();
                 let caches = services.local.caches.snapshot();
@@ -60,7 +60,7 @@ impl StalledWork {
                 let nix_conf = system_conf_dir().join("nix.conf");
                 Self {
                     own_builds: own_builds::find_all(services, &queue.entries),
-                    dropped: DroppedCounts::read(&dir, unix_now(), is_private),
+                    dropped: DroppedCounts::read(&dir, unix_now(), is_in_private_cache),
                     held_back: held_back_problem(services, &queue),
                     is_alone: cluster.is_none(),
                     is_cut_off: cluster
@@ -123,7 +123,7 @@ fn lost_settings_problems(lost: LostSettings) -> Vec<Problem> {
     problems
 }
 
-/// Reports builds that were dropped from the queue. It is only a notice, since no action would clear it.
+/// Reports builds that were dropped from the queue. It is only a notice, since it stays for a week whatever one does.
 fn dropped_builds_problem(dropped: DroppedCounts) -> Option<Problem> {
     let causes = [
         (
@@ -301,7 +301,7 @@ impl Worker for LogStallWatcher {
 }
 
 /// Measures the outstanding log work: the bytes to append to this node's log, and the segments (batches of records) to
-/// fetch from each connected member. `Append` has the number of the last segment, so each write starts a new wait.
+/// fetch from each connected member. `Append` is keyed by the log's end, so each write resets its stall timer.
 fn log_waits(cluster: &Cluster) -> Vec<(PendingLogWork, u64)> {
     let unwritten = cluster.view.replica().backlog().queued_bytes;
     let mut waits = vec![(

@@ -3,8 +3,7 @@
 //! An *upstream* is an external binary cache. Nodes that want the same NAR all compute the same ranking from its hash.
 //! Each reads it from the highest-ranked node, its *delegate*, and the top node reads from the upstream. Requests only
 //! go up in rank, so there are no cycles even if nodes see different peers. A node reads from the upstream itself if
-//! its delegates fail, or take twice as long as the upstream would. A delegate is on the local network, and has not
-//! paused its work for others.
+//! its delegates fail, or take twice as long as the upstream would.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -78,7 +77,7 @@ impl DelegateFinder {
     ) -> VecDeque<DownloadDelegate> {
         let context = &self.context;
         let key = (cache, *info.path.hash());
-        // The candidates are on the local network, by cable or Wi-Fi, and may read this path, which could be private.
+        // The candidates are unpaused peers on the LAN (cable or Wi-Fi) that may read the path, which could be private.
         let mut nodes = context.audience(key, context.sources_within(SourceTier::Wireless));
         nodes.push(context.me);
         let time_limit = time_limit(info.nar_size, direct, running, nodes.len() as u32);
@@ -105,8 +104,8 @@ impl DelegateFinder {
             .collect()
     }
 
-    /// Prepares to add a downloaded path as one more copy, so that not every node announces it to the cluster as new.
-    /// It waits briefly for the delegate's *record* (announcement), and returns `None` if none comes for this NAR.
+    /// Prepares to publish a downloaded path as a copy of the delegate's, so that only the delegate announces it as
+    /// new. Waits briefly for that announcement (`record`), and returns `None` if none comes for this NAR.
     pub(super) async fn as_replica(
         &self,
         cache: &Arc<Cache>,
@@ -170,23 +169,24 @@ impl DownloadDelegate {
 }
 
 /// Computes a delegate's time limits. It gets twice as long for the `transfer` as a `direct` download from the upstream
-/// would take. The time that it spends waiting for the upstream does not count, until `peer_download` has passed.
+/// would take. During the first `peer_download`, time in which it waits for the upstream itself is not held against it.
 fn time_limit(
     nar_size: u64,
     direct: Option<Duration>,
     running: u32,
     members: u32,
 ) -> PullTimeLimits {
-    let unknown = Duration::from_secs(nar_size / RATE_UNKNOWN).max(DIRECT_UNKNOWN);
+    let assumed = Duration::from_secs(nar_size / ASSUMED_RATE).max(ASSUMED_TIME_MIN);
     let expected = direct
-        .unwrap_or(unknown)
+        .unwrap_or(assumed)
         .max(DIRECT_MIN + QUEUED_TIME * running);
     let transfer = expected.saturating_mul(2).min(TRANSFER_TIME_MAX);
     let peer_download = match direct {
         // The members may share one internet connection, and then each gets only a part of its bandwidth.
         Some(_) => transfer * members,
-        // A slow upstream would be as slow for this node. Only for a small NAR is it cheap to try that directly.
-        None if nar_size <= 2 * RATE_UNKNOWN => Duration::ZERO,
+        // The upstream's speed is unknown. A small NAR is cheap to fetch twice, so the delegate gets no extra time.
+        None if nar_size <= 2 * ASSUMED_RATE => Duration::ZERO,
+        // A slow upstream would be as slow for this node, so it keeps waiting rather than start a large NAR again.
         None => Duration::MAX,
     };
     PullTimeLimits {
@@ -196,8 +196,8 @@ fn time_limit(
 }
 
 /// Until an upstream was measured, a download is assumed to have this rate in bytes per second, and this least time.
-const RATE_UNKNOWN: u64 = 2 << 20;
-const DIRECT_UNKNOWN: Duration = Duration::from_millis(2500);
+const ASSUMED_RATE: u64 = 2 << 20;
+const ASSUMED_TIME_MIN: Duration = Duration::from_millis(2500);
 /// The expected time is at least this, plus `QUEUED_TIME` for each running download, because a member may be busy.
 const DIRECT_MIN: Duration = Duration::from_millis(400);
 const QUEUED_TIME: Duration = Duration::from_millis(60);

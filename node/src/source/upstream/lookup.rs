@@ -38,9 +38,9 @@ pub(super) struct NarinfoFinder {
     state: Mutex<LookupState>,
     /// Limits the concurrent lookups.
     permits: Arc<Semaphore>,
-    /// Ends stalled work at shutdown.
+    /// Signals that shutdown has begun: callers stop waiting for lookups, and stalled downloads end.
     pub(super) closing: CancellationToken,
-    /// Ends all work.
+    /// Ends the lookup tasks themselves, when the source is dropped.
     pub(super) stop: CancellationToken,
 }
 
@@ -161,6 +161,7 @@ impl NarinfoFinder {
             if self.closing.run_until_cancelled(over).await?.is_ok() {
                 return outcome.borrow().clone();
             }
+            // A retry of the request may have moved the deadline in the meantime.
             if Instant::now() >= deadline() {
                 return None;
             }
@@ -262,6 +263,7 @@ impl NarinfoFinder {
                 () = sleep(head_start), if !requests.is_empty() && !groups.is_empty() => None,
                 else => None,
             };
+            // No response means that the next group is due: no request is running, or the head start is over.
             let Some(response) = response else {
                 let left = late_at.saturating_duration_since(Instant::now());
                 // An upstream must not be marked slow just because it was queried late.
@@ -413,13 +415,13 @@ impl LookupState {
         let bounds = |ttl, len_max| MapLimits {
             ttl,
             len_max,
-            weight_max: KNOWN_BYTES,
+            weight_max: HITS_BYTES_MAX,
         };
         Self {
             lookups: BTreeMap::new(),
-            hits: ExpiringMap::new(bounds(KNOWN_FOR, KNOWN_MAX)),
-            nars: ExpiringMap::new(bounds(NARS_KNOWN_FOR, KNOWN_MAX)),
-            misses: ExpiringMap::new(bounds(negative_ttl, ABSENT_MAX)),
+            hits: ExpiringMap::new(bounds(HITS_TTL, HITS_MAX)),
+            nars: ExpiringMap::new(bounds(NARS_TTL, HITS_MAX)),
+            misses: ExpiringMap::new(bounds(negative_ttl, MISSES_MAX)),
             skipped: ExpiringMap::new(bounds(negative_ttl.min(SKIPPED_FOR_MAX), SKIPPED_MAX)),
         }
     }
@@ -461,16 +463,16 @@ fn groups(eligible: &[usize], priority: impl Fn(usize) -> i32) -> VecDeque<Vec<u
 
 /// Each priority group gets a head start of the deadline divided by this.
 const HEAD_START_DIVISOR: u32 = 4;
-/// Limits the concurrent lookups. Further lookups are treated as misses.
+/// Further concurrent lookups are treated as misses.
 const LOOKUPS_MAX: usize = 1024;
 /// Limits a lookup for a NAR request. This exceeds the default timeout of an upstream.
 const NAR_LOOKUP_MAX: Duration = Duration::from_secs(20);
-const KNOWN_FOR: Duration = Duration::from_secs(600);
-const NARS_KNOWN_FOR: Duration = Duration::from_secs(24 * 3600);
+const HITS_TTL: Duration = Duration::from_secs(600);
+const NARS_TTL: Duration = Duration::from_secs(24 * 3600);
 /// These limit the number of cached hits and their approximate bytes.
-const KNOWN_MAX: usize = 16 << 10;
-const KNOWN_BYTES: usize = 32 << 20;
-const ABSENT_MAX: usize = 64 << 10;
+const HITS_MAX: usize = 16 << 10;
+const HITS_BYTES_MAX: usize = 32 << 20;
+const MISSES_MAX: usize = 64 << 10;
 /// An upstream is skipped for a wrong or missing NAR for the negative TTL, but at most for this long.
 const SKIPPED_FOR_MAX: Duration = Duration::from_secs(600);
 const SKIPPED_MAX: usize = 4096;

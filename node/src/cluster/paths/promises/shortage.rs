@@ -59,11 +59,11 @@ pub(crate) struct UnderReplicatedCounts {
 pub(crate) struct StuckRepairs {
     /// The paths that no other member keeps or is fetching, and that no bucket or upstream has.
     pub(crate) single_copy: u64,
-    /// Whether there are such paths, and all of them are on a server.
+    /// Whether there are such paths, and each has its one copy on a server, which shows that the server has space.
     pub(crate) is_single_on_server: bool,
     /// Why paths are left without their copies.
     pub(crate) reason: Option<CopyShortageCause>,
-    /// The part of `missed` that this node has no capacity for, and that no upstream has.
+    /// The part of `UnderReplicatedCounts::missed` that this node has no capacity for, and that no upstream has.
     pub(crate) without_capacity: u64,
 }
 
