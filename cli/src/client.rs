@@ -355,9 +355,7 @@ struct ApiRequest {
     /// Counts how much of the body is sent, for the caller's progress bar.
     written: BytesWritten,
     content_encoding: Option<&'static str>,
-    /// Whether the request is idempotent.
     repeatable: bool,
-    /// Whether to give up after fewer attempts: see [`ApiRequest::fail_fast`].
     fails_fast: bool,
     idle_timeout: Option<Duration>,
     /// The rest of the response is dropped once this many bytes have arrived.

@@ -87,7 +87,7 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
         .as_ref()
         .is_some_and(|hook| *hook != BuildOnceSetup::default());
     let was_enabled = machine.is_service_enabled();
-    // Nix would keep waiting for an unreachable cache.nixos.org, so an offline machine reaches it through the node.
+    // Nix would keep waiting for an unreachable cache.nixos.org, so an offline machine's Nix must not query it.
     let is_offline = offline::is_offline(&file, earlier.is_offline);
     let client = start_service(&service, machine, args, is_offline).await?;
     warn_of_replaceable_program(ui);
@@ -98,7 +98,7 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
         Some(_) | None => Ok(()),
     };
 
-    // Now that the node knows its caches, configure Nix: restore lost lines, update keys, and add the caches.
+    // Now that the node knows its caches, configure Nix: restore lost lines, `correct` keys and URLs, and add caches.
     let machine = LockedMachine::lock(changes, scope)?;
     let mut desired = machine.setup();
     desired.is_offline = is_offline;
@@ -106,7 +106,8 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
     match NodeCaches::fetch(&client).await {
         Ok(node) => {
             node.correct(&mut desired, is_abandoned);
-            // All public caches are added only the first time, which older versions did not record in `new_caches`.
+            // All public caches are added only the first time, so that a removed one stays out. `install` sets
+            // `new_caches`, but older versions did not. Their trace is an enabled service whose caches Nix uses.
             let is_first =
                 desired.new_caches.is_none() && !(was_enabled && node.is_used_in(&desired));
             node.install(&mut desired, &store_dir(), is_first || has_joined, follows);
@@ -159,7 +160,7 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
     if desired.caches.is_empty() {
         ui.note("Nix uses no cache of the node: `sudo attic-node use CACHE --system` adds one.");
     }
-    // If the operator has removed all caches from nix.conf, there is nothing to check.
+    // Run `doctor`'s checks, unless this only repeats an `install` after the operator has removed all caches.
     if !desired.caches.is_empty() || !was_enabled || has_joined {
         let waiting = ui.wait_with_notice("Checking the node and Nix");
         let mut report = DoctorReport::check_caches(ui.shell(), &client, None, false).await;
@@ -183,11 +184,12 @@ async fn start_service(
 ) -> Result<Client> {
     let dry_run = args.share.dry_run;
     let mut desired = machine.setup();
+    // An offline machine's node gets cache.nixos.org as an upstream, which it queries in place of Nix.
     desired.has_upstream = is_offline;
     desired.copies.clone_from(&args.copies);
     desired.size_cap.clone_from(&args.size_cap);
     desired.service = Some(ServiceGoal::Running);
-    // A stopped pusher starts with the node and sends its queue, so its new options must apply now.
+    // A stopped push service starts with the node and sends its queue, so `--no-push` or a new filter must apply now.
     if args.no_push && !dry_run {
         desired.pusher = None;
     } else if args.push == desired.pusher && !dry_run {
@@ -247,7 +249,7 @@ fn set_pushing(desired: &mut MachineSetup, args: &InstallArgs, has_other_hook: b
         if desired.pusher.is_none()
             && let Some(earlier) = queue_target(&service::queue())
         {
-            // After `--no-push`, the queue may still have builds that `--packages-only` would leave out, so keep that.
+            // Builds may still be queued from before `--no-push`, so the `--packages-only` of that time stays in force.
             desired.push_filter.packages_only = earlier.packages_only;
         }
         desired.pusher = Some(cache.clone());

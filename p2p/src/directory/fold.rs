@@ -1,13 +1,13 @@
 //! *Folding* applies the members' logs to the directory, the in-memory indexes of the cluster's state. A log is a chain
 //! of numbered *segments* (batches of records), and a *checkpoint* is a run of segments that replaces all earlier ones.
+//! A checkpoint is *pending* while it is complete, but cannot take effect until other logs have caught up.
 //!
 //! Each log's contribution depends only on that log, and the directory only on the contributions. A log can thus be
 //! removed and refolded at any time, which is how checkpoints, forks and revocation work.
 //!
-//! A *fork* (two conflicting segments) makes a whole log *void*, and a revocation does so past its *cut*. A *seal*
-//! encrypts a record of a private cache. A *carrier* is a log that contains a signed statement, and a *dot* is a
-//! record's id. Each `u32` named `author`, `by` or `number` is a node's short number in `self.nodes`. Of several
-//! statements about one subject, the one with the highest *rank* (its version, then its hash) comes first.
+//! A *void* segment does not count: a *fork* (two conflicting segments) voids a whole log, and a revocation voids it
+//! past a segment, the *cut*. A *sealed* record is encrypted for a private cache. A *carrier* is a log that contains a
+//! signed statement, and a *dot* is a record's id. A `u32` named `author`, `by` or `number` is a node's short id.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -136,7 +136,7 @@ impl Directory {
     /// Folds all logs as far as they go, and returns the nodes of those that have segments left.
     fn replay_all(&mut self, log: &dyn LogStore) -> Result<Vec<NodeId>, LogError> {
         let mut waiting = log.nodes();
-        // A log may have to wait for another's certificates or records; each round folds one more.
+        // A log may have to wait for another's certificates or records, so this repeats until no log advances.
         while !waiting.is_empty() {
             let before: u64 = waiting.iter().map(|node| self.seq(*node)).sum();
             for node in &waiting {
@@ -161,13 +161,13 @@ impl Directory {
         Ok(())
     }
 
-    /// Folds the stored, unfolded segments of `node` until one is refused, or would replace a pending checkpoint. The
-    /// pending checkpoint may have been in force before a restart.
+    /// Folds the stored, unfolded segments of `node` until one is refused, or would replace a pending checkpoint. That
+    /// checkpoint is kept, because it may have been in force before a restart and only wait for the other logs' replay.
     fn replay(&mut self, node: NodeId, log: &dyn LogStore) -> Result<(), LogError> {
         self.replay_replacing(node, log, 0)
     }
 
-    /// Like `replay`, but a later checkpoint may replace a *pending* one, which is complete but waits for other logs.
+    /// Like `replay`, but later checkpoints may replace up to `replacements_left` pending ones.
     fn replay_replacing(
         &mut self,
         node: NodeId,
@@ -203,7 +203,7 @@ impl Directory {
         Ok(())
     }
 
-    /// Appends `segment` to its log. If a later one is stored but unfolded, this one may replace a damaged copy.
+    /// Appends `segment` to its log. If it is stored already but could not be folded, it replaces a differing copy.
     fn store_segment(&self, segment: &Segment, log: &mut dyn LogStore) -> Result<(), LogError> {
         let node = segment.head().node;
         let seq = segment.head().seq;
@@ -215,8 +215,9 @@ impl Directory {
                 Some(_) | None => log.repair(node, seq, segment.bytes().clone()),
             };
         }
-        // Drop stored segments past the folded ones, unless `segment` continues them: they are an abandoned checkpoint.
-        // `head` is the last folded segment. The log `is_ahead` while a checkpoint is received but not yet in force.
+        // Segments stored after `head`, the last folded one, are from a checkpoint that is not in force. They are
+        // dropped if `segment` cannot continue them: it begins a new checkpoint, or its number is among theirs, or the
+        // directory is no longer receiving that checkpoint (`is_ahead` is false), as when it was void.
         let is_ahead = self.next_missing_seq(node) > head + 1;
         if last > head && (segment.head().kind.begins_checkpoint() || last >= seq || !is_ahead) {
             log.forget_after(node, head)?;
@@ -353,6 +354,7 @@ impl Directory {
                 let config = signed.verify_owner().ok()?;
                 self.charge_quota(author, seal)?;
                 let cache = config.genesis.cache_id();
+                // Of several statements about one subject, the highest rank wins. The hash breaks ties.
                 let rank = (config.version, hash(&signed.encode()));
                 self.caches.insert(cache, rank, signed, author);
                 self.changes.add(DirectoryEvent::Cache(cache));
@@ -383,7 +385,7 @@ impl Directory {
         Some(())
     }
 
-    /// Indexes a *grant*: a cache's key, encrypted for one member. The highest `epoch` (key generation) ranks first.
+    /// Indexes a *grant*: a cache's key, encrypted for one member. The highest `epoch` (key generation) wins.
     fn fold_grant(
         &mut self,
         author: u32,
@@ -413,6 +415,7 @@ impl Directory {
         let hash = *path.info.path.hash();
         let row = PathRow {
             cache,
+            // With its bytes reversed, the row sorts as a `StorePathHash` does.
             hash: reversed(hash.as_bytes()),
             author,
             position,
@@ -432,8 +435,8 @@ impl Directory {
         }
         self.by_nar.insert(row.nar_row());
         self.paths.insert(row);
-        // `renews` names the records that this one re-signs. If all of them are removed, the node must remove this one
-        // too, so the event has to survive even if the other events collapse into `Everything`.
+        // `renews` names earlier pushes that this record only repeats. If all are removed, the node must remove it too.
+        // `add_always` lists that event even when many changes are merged into one "everything has changed" event.
         let is_removed = |dot: &RecordId| {
             let location = self.locate(dot);
             location.is_some_and(|location| self.all_removals(location).next().is_some())
@@ -738,7 +741,7 @@ impl Directory {
         })
     }
 
-    /// Drops the removals of records that are void anyway, as a node that had known of the cut would never have them.
+    /// Drops the removals that name void records. A node that saw the cut first ignores them, and all must agree.
     fn drop_void_removals(&mut self) {
         let authors: BTreeSet<u32> = self.removals.iter().map(|removal| removal.author).collect();
         for author in authors {
@@ -796,11 +799,9 @@ const STATEMENTS_MAX: u32 = 4096;
 /// Maximum key grants per author. Every CI job gets one or two for each cache.
 const GRANTS_MAX: u32 = 1 << 20;
 
-/// Most caches one author can name.
 const CACHES_PER_AUTHOR_MAX: usize = 1024;
 
 /// Most nodes that are excluded for a fork.
 const FORKS_MAX: usize = 1 << 16;
 
-/// Most records that [`Directory::uncarried_records`] lists at a time.
 const UNCARRIED_MAX: usize = 256;

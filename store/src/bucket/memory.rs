@@ -247,7 +247,6 @@ impl MemoryBucket {
         outcome
     }
 
-    /// Reads the `part` of an object and counts its bytes.
     fn read(
         &self,
         key: &str,
@@ -428,6 +427,7 @@ impl MemoryClientState {
 
     fn random_fault(&mut self) -> Option<InjectedFault> {
         let chances = self.chances;
+        // The faults take consecutive ranges of 0..1000, and the one that contains `point` is chosen.
         let mut point = self.random_below(1000);
         let mut is_met = |chance: u32| {
             let is_met = point < chance;
@@ -463,7 +463,6 @@ fn unreachable(reason: &str) -> BucketError {
     }
 }
 
-/// The bucket's name in error messages.
 const NAME: &str = "memory";
 
 /// The default number of objects on a page of a listing, as in S3.

@@ -84,8 +84,8 @@ impl LocalCacheUpdater {
         self.run_steps(&[ApplyStep::Caches, ApplyStep::SigningKeys])
     }
 
-    /// Keeps the cluster's retention period equal to this node's `gc.default-retention-period`, for each cache that
-    /// uses that default and that this node *owns*, as its creator or as an administrator. It skips a cache while
+    /// Publishes this node's `gc.default-retention-period` for the caches that set no period, as all members must use
+    /// the same one. Only an *owner* (the creator or an administrator) may do so. It skips a cache while
     /// `settings.left` is set: this node has then rejoined the cluster, and has yet to compare the cache with it.
     pub(crate) fn announce_periods(&self) -> Result<(), LogChangeError> {
         // Without the lock, a period that is in the log but not yet saved locally would be mistaken for the default.

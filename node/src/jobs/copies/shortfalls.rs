@@ -27,13 +27,14 @@ pub(crate) struct ShortfallSummary {
     pub(crate) missed: u64,
     /// The paths for which this node should request a copy from members.
     pub(super) due: PathsByCache,
-    /// This node's pushes that are not yet safe without it, for each cache that needs more than one copy.
+    /// This node's pushes that no other member or no server has yet, for each cache that needs more than one copy.
     pub(super) uncopied: BTreeMap<CacheId, UncopiedPushes>,
 }
 
 /// Counts the shortfalls for `status`, and lists those to repair.
 pub(crate) fn find_shortfalls(promises: &PromiseLedger) -> ShortfallSummary {
-    // `status` itself checks the pushes after this position in this node's log. Reading it first leaves no gap.
+    // The `status` command combines this scan's result with the pushes that this node has logged after `log_end`. The
+    // position is read before the scan, so that a push during the scan is not missed by both.
     let log_end = promises.context.view.log_end();
     let shared = promises.context.local.caches.shared();
     let caches: Vec<SoleCopyFinder<'_>> = shared
@@ -62,7 +63,8 @@ pub(crate) fn find_shortfalls(promises: &PromiseLedger) -> ShortfallSummary {
     shortfalls
 }
 
-/// Samples, for `status`, the pushes that are only here or on no server, except those in the bucket or an upstream.
+/// Finds this node's pushes that are only here or on no server, except those in the bucket or an upstream cache. Each
+/// costs a disk read, so only the first are `listed`. The `unlisted` rest is estimated from the share that has matched.
 fn sample_unreplicated_pushes(
     context: &ClusterContext,
     copies: &SoleCopyFinder<'_>,
@@ -79,7 +81,7 @@ fn sample_unreplicated_pushes(
         pushes.extend(directory.published_since(copies.cache.id, context.me, 0));
     }
     pushes.dedup();
-    // Sampling extrapolates from the start of the list, which tends to be copied first. Filtering avoids that bias.
+    // Copied paths are filtered out first. They gather at the start of the list, and would make the estimate too low.
     pushes.retain(|hash| copies.copy_status(*hash) == RemoteCopyStatus::NotOnServer);
     let not_on_server = copies.sample_not_on_server(&pushes);
     let sampled = only_here.paths.iter().chain(&not_on_server.paths);

@@ -292,8 +292,8 @@ fn is_lasting(cluster: &Cluster) -> bool {
     own.is_some_and(|own| own.issuer == CertIssuer::Cluster)
 }
 
-/// Returns the members whose certificates are due for renewal, if no administrator can be online to renew them. One
-/// that is dialed only on demand may be. A certificate by the cluster's root key needs renewal only on release 0.1.0.
+/// Returns the members whose certificates are due for renewal while no administrator is connected, or dialed on demand
+/// and so possibly online. A certificate by the cluster's root key needs renewal only on release 0.1.0.
 fn lapsing_members(cluster: &Cluster) -> Vec<String> {
     let status = cluster.context.network.status();
     let may_be_present = |node: &NodeId| {
@@ -315,7 +315,7 @@ fn lapsing_members(cluster: &Cluster) -> Vec<String> {
         .collect()
 }
 
-/// Number of members, including this node even if its log does not show that yet.
+/// Number of members. This node counts even before its log shows it, unless it is excluded (revoked or forked).
 fn count_members(cluster: &Cluster) -> u64 {
     let known = cluster.view.members();
     let is_counted = known.iter().any(|member| member.node == cluster.context.me)
@@ -360,7 +360,6 @@ fn revocation_evidence(cluster: &Cluster) -> Option<RevocationEvidence> {
         .then_some(RevocationEvidence { proven_at, said_by })
 }
 
-/// The bucket's status after a probe; `None` without a bucket.
 pub(crate) async fn bucket_view(services: &Arc<Services>) -> Option<BucketView> {
     probe_bucket(services, ProbeFreshness::Current).await
 }

@@ -25,7 +25,6 @@ pub(crate) enum RaceSide {
     PublicCache,
 }
 
-/// The inputs from which [`should_fetch`] decides which sides fetch one NAR.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct ChoiceInputs {
     pub(super) ranking: SpeedRanking,
@@ -39,7 +38,6 @@ pub(super) struct ChoiceInputs {
     pub(super) bytes_left: PerSide<Option<u64>>,
 }
 
-/// The outcome of the measurements so far.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct SpeedRanking {
     pub(super) leader: RaceSide,
@@ -48,6 +46,7 @@ pub(super) struct SpeedRanking {
     pub(super) rates: PerSide<f64>,
 }
 
+/// Returns whether `side` should be fetching the one NAR that `inputs` describe.
 pub(super) fn should_fetch(side: RaceSide, inputs: &ChoiceInputs) -> bool {
     let ChoiceInputs {
         ranking,
@@ -68,7 +67,7 @@ pub(super) fn should_fetch(side: RaceSide, inputs: &ChoiceInputs) -> bool {
     if ranking.is_in_speed_test || side == ranking.leader {
         return true;
     }
-    // A new leader starts at the NAR's first byte, so the slower side goes on if it would still finish sooner.
+    // A new leader starts the NAR anew, so the slower side goes on if its time left (bytes / rate) is still shorter.
     match (bytes_left[side], bytes_left[other]) {
         (Some(own), Some(leaders)) => {
             (own as f64) * ranking.rates[other] < (leaders as f64) * ranking.rates[side]
@@ -107,9 +106,10 @@ pub(super) struct SpeedMeter {
     total: ProgressTotals,
     /// The length of a window between speed tests: that of the last test, times `queue_len`. Members deliver in parts
     /// of 512 KiB, and a shorter window would mistake the pause between two for a stall.
-    speed_test_time: Option<Duration>,
+    window_len: Option<Duration>,
     /// How long the side that does not lead has taken to its first byte in this speed test.
     warm_up: Duration,
+    /// Whether that warm-up is over, so that the rates are being measured.
     is_warm: bool,
     /// The number of nodes that fetch publicly signed paths from the members, including this one.
     queue_len: u32,
@@ -136,7 +136,7 @@ impl SpeedMeter {
             ranking: SpeedRanking::default(),
             window: ProgressTotals::default(),
             total: ProgressTotals::default(),
-            speed_test_time: None,
+            window_len: None,
             warm_up: Duration::ZERO,
             is_warm: false,
             queue_len: 1,
@@ -179,7 +179,7 @@ impl SpeedMeter {
         self.total.add(time, sample);
         if self.ranking.is_in_speed_test {
             self.advance_speed_test();
-        } else if self.window.time >= self.speed_test_time.unwrap_or(self.first_test_delay()) {
+        } else if self.window.time >= self.window_len.unwrap_or(self.first_test_delay()) {
             self.ranking.is_in_speed_test = self.needs_speed_test();
             self.is_warm = false;
             self.window = ProgressTotals::default();
@@ -231,7 +231,7 @@ impl SpeedMeter {
         if is_ample || self.is_awaiting_turn() {
             return false;
         }
-        let Some(speed_test_time) = self.speed_test_time else {
+        let Some(window_len) = self.window_len else {
             // If deltas pay off, the test is delayed, because it may transfer more than the entire closure does.
             let deltas_pay =
                 self.total.nar_bytes[RaceSide::Members] > DELTA_YIELD * self.total.wire_bytes;
@@ -243,7 +243,7 @@ impl SpeedMeter {
             rates[RaceSide::PublicCache] == 0.0 && self.total.time >= MISSED_SPEED_TEST_AGAIN;
         missed_speed_test
             || 2.0 * rate <= rates[leader.other()]
-            || self.total.time >= speed_test_time * SPEED_TESTS_APART
+            || self.total.time >= window_len * SPEED_TESTS_APART
     }
 
     /// Waits for the first bytes of the side that does not lead, then measures both, and finally chooses the leader.
@@ -289,7 +289,7 @@ impl SpeedMeter {
             is_in_speed_test: false,
             rates,
         };
-        self.speed_test_time = Some((self.window.time * self.queue_len).min(WINDOW_MAX));
+        self.window_len = Some((self.window.time * self.queue_len).min(WINDOW_MAX));
         self.window = ProgressTotals::default();
         self.total = ProgressTotals::default();
     }

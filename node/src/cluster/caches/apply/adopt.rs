@@ -33,7 +33,7 @@ impl LocalCacheUpdater {
             outcome = outcome.and(self.apply_cache(id, &name));
         }
         let saved = self.local.caches.save_adopted();
-        // Removing the signatures of keys that the caches have lost reads all stored paths, so it runs unlocked.
+        // This strips the signatures of the keys that a cache has just lost. It reads all paths, so it runs unlocked.
         drop(adopting);
         let dropped = self.drop_retired_keys();
         outcome?;
@@ -61,15 +61,17 @@ impl LocalCacheUpdater {
     }
 
     /// Applies the directory's settings to one local cache, unless a local change has yet to reach the log, or the
-    /// local settings *lead*, that is, take precedence. They lead only on the cache's creator: if an older release
-    /// wrote the configuration, or if this node is rejoining and nobody else has changed the cache.
+    /// local settings *lead* (take precedence). They lead only on the cache's creator, in two cases. An older release
+    /// wrote the configuration, and merely derived it from these settings. Or this node is rejoining, may have changed
+    /// the settings while away, and no other member has made the latest change.
     fn apply_cache(&self, id: CacheId, name: &CacheName) -> Result<(), LogChangeError> {
         let is_changing = self.configs.is_changing(id);
         // The configuration is read after `is_changing`, so that it includes this node's last change.
         let Some(mut config) = self.view.cache(id) else {
             return Ok(());
         };
-        // Older releases omit the required signers and the tenant mark (an outsider owns it), so earlier records count.
+        // A change by an older release omits the keys that must have signed a pushed path, and the mark that an
+        // outsider (`tenant`) owns the cache. Both are therefore looked up across all of the cache's configurations.
         config.required = self.view.directory().required_keys(id).cloned();
         config.tenant = self.view.directory().tenant_mark(id);
         let known = self.local.caches.find_shared(&id);
@@ -105,7 +107,7 @@ impl LocalCacheUpdater {
     fn ban_removed_keys(&self, cache: &Cache, config: &CacheConfig) -> CacheConfig {
         let mut ended = cache.own_keys.keys().to_vec();
         if config.has_history() {
-            // A key can also be missing until concurrent rotations are merged, so it counts only if the history has it.
+            // A key may be missing only until concurrent rotations are merged, so the history must show its removal.
             ended.retain(|key| config.has_dropped_key(key));
         } else if cache.settings.left.is_none() {
             ended.retain(|key| !config.public_keys.contains(key));
@@ -147,14 +149,14 @@ impl LocalCacheUpdater {
                 .directory()
                 .last_config_authors(id)
                 .contains(&self.view.me);
-        let follow = |here: &CacheName, settings: &mut CacheSettings| {
+        let update = |here: &CacheName, settings: &mut CacheSettings| {
             // This node logs an unset retention period as its default value. Reading that back must leave it unset.
             let has_default_period = is_own_change && settings.retention_period.is_none();
             settings.copy_from(config);
             settings.retention_period.take_if(|_| has_default_period);
             settings.founded_as = (here != founded).then(|| founded.clone());
         };
-        match self.local.caches.adopt(id, (name, fallbacks), follow) {
+        match self.local.caches.adopt(id, (name, fallbacks), update) {
             Ok(cache) => {
                 if is_new && let Some(founded) = &cache.settings.founded_as {
                     let here = &cache.name;

@@ -1,8 +1,9 @@
 //! Distributes a cache's *signing key*, which signs its paths, and the *read key*, which decrypts a private cache's
-//! records. A *grant* is a log record with one key, sealed (encrypted) to one recipient; a newer key has a higher
-//! *epoch*. Grants are signed with the cache's *owner key*, derived from `seed`. Their writes are not awaited.
-//! A cache's creator *owns* it, and so do the administrators, who share the *cluster key*. Its *escrow* is its owner
-//! key, sealed to the cluster key. Its *genesis* is the record that founded it, and determines its id.
+//! records. A *grant* is a record in this node's replicated log with one such key, sealed (encrypted) to one recipient.
+//! A newer key has a higher *epoch*. The methods queue the grants, and do not wait until they are written.
+//!
+//! Grants must be signed with the cache's *owner key*, derived from `seed`. The cache's creator has that key. It also
+//! publishes it as the *escrow*, sealed to the *cluster key* that the administrators share, so they own the cache too.
 
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::{CacheId, NodeId};
@@ -63,14 +64,15 @@ impl CacheConfigWriter {
         seed: &[u8; 32],
     ) -> Result<(), LogChangeError> {
         let id = config.genesis.cache_id();
-        let grants = if cache.settings.public {
+        let read_grants = if cache.settings.public {
             Vec::new()
         } else {
             self.writer.keys.create_grants(&config.genesis, seed)?
         };
-        // The escrow comes first, so that a member that writes the bucket never has a read key without its escrow.
+        // A private cache cannot be rebuilt from the S3 bucket without its escrow. That is logged first, so that a
+        // member that writes the bucket has it by the time it gets the read key.
         self.put_into_escrow(&config.genesis, seed);
-        self.writer.append(grants).detach();
+        self.writer.append(read_grants).detach();
         // The configuration's version is the epoch, as each new key raises it. Other changes just cause a second grant.
         let epoch = u32::try_from(config.version).unwrap_or(u32::MAX);
         let needs_grant = |node| !self.view.has_grant(id, node, CacheRight::Sign, epoch);

@@ -1,6 +1,7 @@
 //! Syncs the files of the cluster members' logs to disk while other threads keep reading and appending to them. A log
-//! is a series of *segments* (batches of records). This node's next one is *staged*: it must be on disk before it is
-//! published. A *rewritten* log is a compacted or repaired copy, which replaces the original file once it is synced.
+//! is a series of *segments* (batches of records). A *rewritten* log is a compacted or repaired copy, which replaces
+//! the original file once it is synced. This node's next segment must be on disk before peers see it. So its writer
+//! leaves it in `staged`, this module writes it and stores a `result`, and only then does the writer `append` it.
 //!
 //! Each function calls `lock` to get the logs, and releases them before it waits for the disk. Only one of them may run
 //! at a time. `at(node, seq)` labels an error with a log and a segment, or with 0 for no particular segment.
@@ -60,6 +61,7 @@ fn write_staged<G: DerefMut<Target = LogFiles>>(lock: &impl Fn() -> G) {
         // This cuts the failed segment off the file. If that fails too, the next write does it.
         let _ = log.discard_ahead();
     }
+    // Another segment may have been staged while the logs were unlocked, and must not get this result.
     if let Some(staged) = &mut logs.staged
         && staged.bytes == bytes
     {
@@ -77,7 +79,7 @@ fn write_own<G: DerefMut<Target = LogFiles>>(
     let own = logs.own;
     let spare_space = logs.reserve.clone();
     let file = spare_space.run_write(|| logs.open_log(own)?.write_ahead(seq, bytes));
-    // A new or rewritten file needs its name synced too.
+    // If the file is new or rewritten, its data is not enough: `sync_all` must make its name durable too.
     let has_other_changes = logs.unsynced.contains_key(&own);
     drop(logs);
     file.and_then(|file| file.sync_data())
