@@ -1,7 +1,8 @@
-//! Makes paths durable in the cluster's S3 bucket, and deletes unreferenced packs. A *pack* is an object with chunks of
-//! NARs. A *record* announces one path, and a *reference* lists the packs that it needs. A *keeper* is a member that
-//! may write the bucket, and its *journal* is the objects there that hold its references. A keeper *condemns* a pack to
-//! announce its deletion. It then either *saves* the pack, or *dooms* it, which is irrevocable.
+//! Deletes unused *packs* (objects with chunks of NARs) from the S3 bucket, while uploads may start to rely on them.
+//!
+//! A *keeper* is a member that may write the bucket. For each path *record* that it uploads, it adds a *reference*, the
+//! list of the packs needed, to its *journal* in the bucket. To delete a pack, it first *condemns* it in a list in the
+//! bucket. It then either *saves* the pack (withdraws the condemnation), or *dooms* it, which is irrevocable.
 //!
 //! Does no I/O. Each state names the next bucket request, and only its response leads to the next state. This enforces
 //! the order that safety depends on:
@@ -9,29 +10,28 @@
 //! - a *writer* ([`DurabilityStateMachine`]) writes a reference *and then* checks the condemnations and that the packs
 //!   exist. If all is well, it declares the record *durable*, that is, safely stored;
 //! - a [`Collector`] condemns packs *and then* looks for references. It deletes unreferenced packs *and then* confirms
-//!   that they are gone before it stops listing them.
+//!   that they are gone before it drops them from its condemnations.
 //!
-//! One of the two therefore always sees the other, without clocks, locks or conditional writes, for
-//! any number of keepers and any outcome of their requests. This requires that pack names are never
-//! reused ([`attic_store::PackId`]) and that no upload is retried under the same name.
+//! Each side writes before it reads, so either the writer sees the condemnation (or the missing pack), or the collector
+//! sees the reference. No clocks, locks or conditional writes are needed, whatever requests fail. A deleted pack must
+//! never reappear, so names are not reused ([`attic_store::PackId`]), and no upload is retried under the same name.
 //!
 //! # Rewritten records
 //!
-//! A record whose NAR was uploaded again has several references, and needs one. Its condemned packs are deleted if some
-//! reference is intact: all of its packs exist and no keeper condemns any of them. A collector checks this in the same
-//! order as a writer: it condemns, *then* reads the journals, *then* all condemnations, *then* checks the packs. If no
-//! reference is intact, all references keep their packs.
+//! A record whose NAR was uploaded again has several references, and needs only one. So a pack that it refers to may be
+//! deleted if the record has an *alternative*: another reference whose packs all exist and are condemned by no keeper.
+//! A collector condemns, *then* reads the journals, *then* all keepers' condemnations, and *then* checks that the
+//! alternative's packs exist. If a record has no alternative, all of its condemned packs are saved.
 //!
-//! Concurrent collectors cannot break all references of a record. Suppose a keeper deletes a pack of reference A,
-//! relying on B. It condemned that pack, then saw B uncondemned, then saw that B's packs existed. These packs
-//! were not doomed, since a doomed pack stays listed until it is seen to be gone. So if B also loses a pack, that pack
-//! was condemned later than A's. Its keeper then read the journals, found B (written before A's keeper read the
-//! condemnations), and relied on a third reference. Each condemnation in this chain is later than the previous one, so
-//! the chain has no cycle and must end at a reference that loses nothing. The guarantee for the reference with which a
-//! [`DurabilityStateMachine`] declared the record durable thus extends to the record. B itself need not have been
-//! declared durable: its packs existed, and only a later condemnation can threaten them.
+//! Concurrent collectors cannot break all references of a record. Suppose that keeper 1 deletes a pack of reference A,
+//! relying on the alternative B, and that keeper 2 deletes a pack of B:
 //!
-//! Journals are read before condemnations so that a keeper that condemns B later is sure to find B.
+//! - Keeper 1 saw B's pack neither condemned nor doomed, and then saw that it existed. A doomed pack stays in the
+//!   condemnations until it is gone, so keeper 2 condemned it only after keeper 1 had condemned A's pack and found B.
+//! - Keeper 2 read the journals later still, so it found B too, and must have relied on a third reference.
+//!
+//! Each condemnation in this chain is later than the previous one, so the chain has no cycle, and ends at a reference
+//! that loses nothing. A durable record thus keeps its data, even if no writer has ever checked that last reference.
 //!
 //! [`ReferenceIndex`] maps records to packs, and a [`CollectionPlan`] selects the packs to delete. Safety does not
 //! depend on the plan being correct or current.
@@ -39,10 +39,9 @@
 //! # Versions
 //!
 //! A keeper writes each change of its [`Condemnations`] as a new object with the next *version* number. The highest
-//! version counts, or the union if several objects have that number. If a restarted keeper lists version n, a write
-//! from before the restart may still arrive as n + 1, but no higher. So the keeper's own n + 1 only repeats the listed
-//! state, and it saves or deletes no pack until it has written n + 2, which supersedes any such late write. No state is
-//! needed outside the bucket.
+//! version counts, or the union if several objects have that number. If a restarted keeper finds version n, a write
+//! from before the restart may still arrive as n + 1, but no higher. So the keeper's own n + 1 only repeats version n,
+//! and it saves or deletes no pack until n + 2 has superseded any late write. No state is needed outside the bucket.
 
 use std::collections::BTreeSet;
 
@@ -104,7 +103,8 @@ pub struct IdleStep {
 pub struct WriteCondemnationsStep {
     version: u64,
     sets: Condemnations,
-    /// Whether the version records which packs are doomed. Otherwise it only condemns, or repeats the old state.
+    /// Whether every pack has been saved or doomed, so that deletion may follow this write. It is false for a version
+    /// that condemns new packs, and for the first version after a restart.
     is_decided: bool,
 }
 
@@ -128,8 +128,7 @@ pub struct ReadCondemnationsStep {
     reader: CondemnationReader,
 }
 
-/// The next step is checking that the *replacements* exist: the packs of the records' *alternatives*, which are their
-/// other references without condemned packs.
+/// The next step is checking that the packs of the records' alternatives, called *replacements*, exist.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct CheckReplacementsStep {
     review: PacksUnderReview,
@@ -160,7 +159,7 @@ impl Collector {
             sets.condemned.extend(&one.condemned);
             sets.doomed.extend(&one.doomed);
         }
-        // Objects share a number only after a late write, which led to no deletion. So condemned wins over doomed.
+        // If the objects disagree, the doom came from a late write, which no deletion followed. So it is decided anew.
         sets.doomed.retain(|pack| !sets.condemned.contains(pack));
         if sets == Condemnations::default() {
             return Self::Idle(IdleStep { version });
@@ -175,8 +174,8 @@ impl IdleStep {
     /// Each pack must have appeared in a listing. Otherwise its upload may still be in flight, and
     /// its absence would not prove deletion.
     ///
-    /// The members' log records from which the plan has concluded that paths are removed must be in a journal.
-    /// Otherwise a removal could be lost, and the path could reappear without its packs.
+    /// If a pack is unused because its paths were removed, the log records of those removals must be backed up in a
+    /// journal. Otherwise a removal could be lost with its member, and the path could reappear without its packs.
     pub fn condemn(self, packs: impl IntoIterator<Item = PackId>) -> Collector {
         let condemned: BTreeSet<PackId> = packs.into_iter().take(CONDEMNED_MAX).collect();
         if condemned.is_empty() {
@@ -207,7 +206,7 @@ impl WriteCondemnationsStep {
     pub fn written(self) -> Collector {
         let Self { version, sets, .. } = self;
         if !self.is_decided {
-            // A restarted keeper that has only doomed packs needs no search, but must write a second version first.
+            // After a restart with only doomed packs, nothing is left to decide, but deletion must wait for n + 2.
             if sets.condemned.is_empty() {
                 return write_next_version(version, sets, true);
             }
@@ -265,7 +264,7 @@ fn write_next_version(version: u64, sets: Condemnations, is_decided: bool) -> Co
 }
 
 impl PacksUnderReview {
-    /// Dooms at once if no record has an *alternative*: a reference without this keeper's condemned packs.
+    /// Lists the condemnations if a record may have an alternative. Otherwise it dooms the unreferenced packs at once.
     fn check_alternatives(self) -> Collector {
         if self.dependencies.alternative_packs().is_empty() {
             self.doom()

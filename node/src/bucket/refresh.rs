@@ -2,8 +2,10 @@
 //!
 //! Each keeper (a member that writes the bucket) appends entries to its *journal* there, and never deletes one. An
 //! entry names new packs, and carries *segments* (parts) of the logs in which members announce their changes. A refresh
-//! reads the new entries, or lists all packs if that is cheaper. Progress is kept after an error. `self.read` has the
-//! key of the last entry that was read in each journal, and `self.losses` counts the *signs* that objects were lost.
+//! reads the new entries, or lists all packs if that is cheaper. Progress is kept after an error.
+//!
+//! `self.read` maps each keeper to the key of its last entry that was read or skipped. If a known entry disappears, the
+//! bucket has lost data. `self.losses` counts such *signs*, and distrusts the index until all packs are listed again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -35,7 +37,6 @@ pub(crate) struct JournaledSegments {
 }
 
 impl SharedBucket {
-    /// The last entry of a journal that was read or skipped.
     pub(crate) fn journal_end(&self, keeper: &NodeId) -> Option<String> {
         self.read.lock().get(keeper).cloned()
     }
@@ -61,7 +62,7 @@ impl SharedBucket {
         Ok(listed)
     }
 
-    /// Refreshes the index from a full listing. That accounts only for the signs of a loss from before it began.
+    /// Refreshes the index from a full listing. A sign of a loss that appears meanwhile will require another listing.
     pub(crate) async fn index_all_packs(self: &Arc<Self>) -> Result<(), ReadError> {
         let started_at = Instant::now();
         let sign_count = self.losses.sign_count();
@@ -72,7 +73,7 @@ impl SharedBucket {
         packs.retain(|listed| !before.contains(&listed.pack));
         let unknown = packs.iter().map(|new| (new.pack, new.len)).collect();
         self.index_packs(unknown).await?;
-        // Packs added during the listing are not in `before`, so they stay.
+        // Indexed or damaged packs that were not listed are gone. Those added meanwhile are in neither set, and stay.
         for pack in before.difference(&listed) {
             self.forget_vanished_pack(*pack);
         }
@@ -89,7 +90,7 @@ impl SharedBucket {
     /// Refreshes the index from a full listing, and marks the entries that `keepers` have journaled so far as read.
     ///
     /// The journals' ends are found first. A pack is written before the entry that names it, so the listing then has
-    /// the packs of all skipped entries. Each search starts at the saved end (`hint`). If that is gone, data was lost.
+    /// the packs of all skipped entries. The search for an end starts at `hint`, the end at the previous listing.
     pub(crate) async fn reindex_skipping_journals(
         self: &Arc<Self>,
         keepers: &[NodeId],
@@ -151,8 +152,8 @@ impl SharedBucket {
         mut on_read: impl FnMut(JournaledSegments),
     ) -> Result<(), ReadError> {
         if self.read.lock().is_empty() && (keepers.is_empty() || self.own_entry.lock().is_some()) {
-            // No known entry will be checked below, so only this HEAD request is sure to detect an outage or a loss.
-            // It asks for `own_entry`, if there is one: an entry that this node has written to its own journal.
+            // Without keepers, the loop below sends no request and would miss an outage. Without a read entry, it would
+            // miss a loss, which the probe detects by looking for `own_entry`, an entry that this node has written.
             self.probe().await?;
         }
         // Only a full listing covers the unread entries of a former keeper, or shows what is left after a data loss.
@@ -162,10 +163,11 @@ impl SharedBucket {
         }
         let started_at = Instant::now();
         let mut known = self.blocking(|shared| shared.index.packs()).await;
+        // From this number of unread entries on, listing all packs is cheaper than reading them.
         let unread_max = SKIPPED_ENTRIES_MIN + known.len() / LISTED_PACKS_PER_ENTRY;
         for keeper in keepers {
             let mut position = self.journal_end(keeper);
-            // The listing starts at the last known entry. If that is gone, the bucket has lost data.
+            // The page includes the last known entry, to check that the bucket has not lost it.
             let from = key_before_entry(keeper, position.as_deref().map_or(0, entry_number));
             let page = list_entries_after(&*self.remote, keeper, &from, unread_max + 1).await?;
             let mut unread = page.objects;
@@ -191,7 +193,7 @@ impl SharedBucket {
         Ok(())
     }
 
-    /// Reads the log segments of the next entries after `after` that a full listing has skipped, if there are any.
+    /// A full listing skips entries, but their log segments are still needed. Reads the next such batch after `after`.
     pub(crate) async fn read_skipped_entries(
         self: &Arc<Self>,
         keeper: NodeId,
@@ -212,7 +214,6 @@ impl SharedBucket {
         Ok(Some(span))
     }
 
-    /// The segments of consecutive `entries`, and the packs that they name.
     async fn read_entries(
         self: &Arc<Self>,
         keeper: NodeId,
@@ -282,8 +283,8 @@ impl SharedBucket {
         let mut unreadable = self.index_trailers(packs).await;
         // Retry once, in case of a brief outage.
         let failed = unreadable
-            .extract_if(.., |unread| !unread.error.is_object_specific())
-            .map(|unread| (unread.pack, unread.len))
+            .extract_if(.., |failure| !failure.error.is_object_specific())
+            .map(|failure| (failure.pack, failure.len))
             .collect();
         unreadable.extend(self.index_trailers(failed).await);
         let Some(first) = unreadable.first() else {
@@ -293,7 +294,7 @@ impl SharedBucket {
         self.remote.list(&first.pack.object_key(), None).await?;
         let new_suspects = unreadable
             .iter()
-            .filter(|unread| self.suspect_pack(unread.pack));
+            .filter(|failure| self.suspect_pack(failure.pack));
         let packs = new_suspects.count();
         if packs > 0 {
             tracing::error!(
@@ -310,16 +311,16 @@ impl SharedBucket {
         let mut ends = fan_out(self, packs, |shared, (pack, len)| async move {
             shared.read_trailer(pack, len).await
         });
-        let mut unread = Vec::new();
+        let mut unreadable = Vec::new();
         while let Some(((pack, len), contents)) = ends.next().await {
             match contents {
                 Ok(contents) => self.index_pack(pack, contents).await,
                 // Deleted since the listing.
                 Err(BucketError::NotFound { .. }) => {}
-                Err(error) => unread.push(UnreadablePack { pack, len, error }),
+                Err(error) => unreadable.push(UnreadablePack { pack, len, error }),
             }
         }
-        unread
+        unreadable
     }
 
     /// Reads the table of contents from the end of a pack of `len` bytes. An unusually long one takes a second read.

@@ -29,7 +29,7 @@ use crate::sys::worker::Worker;
 /// The worker that refreshes the index on every member with a bucket. If the bucket cannot be read, it records an
 /// outage and retries; it never fails itself.
 pub(super) struct BucketIndexer {
-    /// This worker uploads nothing. It only uses the uploader's handles to the bucket and the cluster.
+    /// The state shared with the upload jobs. This worker uses its bucket, its cluster context and its retry backlog.
     writer: Arc<BucketUploader>,
     logs: JournalLogReader,
     lost_paths: LostPathDetector,
@@ -38,7 +38,7 @@ pub(super) struct BucketIndexer {
     /// When all packs were last listed. It is `None` until the first listing has succeeded.
     listed_at: Option<Instant>,
     refresh_at: Instant,
-    /// A second deadline for a refresh. It applies only while offline keepers' logs must be read from their journals.
+    /// A deadline for a refresh besides `refresh_at`. It applies only while log updates arrive solely via the bucket.
     poll_at: Instant,
     /// The number of consecutive failed refreshes.
     failures: u32,
@@ -148,8 +148,8 @@ impl Worker for BucketIndexer {
                 self.refresh_at = Instant::now() + REFRESH_EVERY;
             }
         }
-        // Every step saves how far the journals are read, counting entries whose segments a keeper has sent directly.
-        // After the bucket has lost data, it also recounts the paths that are still missing.
+        // Entries whose segments have arrived directly from their keeper are marked as read, and the read positions are
+        // saved. If the bucket has lost data, the paths that are still missing are counted again.
         self.logs.confirm_positions();
         self.logs.save().await;
         self.lost_paths.count_missing().await;
@@ -173,7 +173,7 @@ impl Worker for BucketIndexer {
 }
 
 /// Returns the interval between listings of all packs. A keeper must notice lost packs while members can still supply
-/// their paths, so it lists more often: on average one S3 request (`PAGE_LEN` keys) per `REFRESH_EVERY`. Blocks.
+/// their paths, so it lists more often: it waits one `REFRESH_EVERY` per page (S3 request) of the listing. Blocks.
 fn list_every(writer: &BucketUploader) -> Duration {
     if !writer.context.is_keeper() {
         return LIST_EVERY;
@@ -188,7 +188,6 @@ fn other_keepers(context: &ClusterContext) -> Vec<NodeId> {
     keepers
 }
 
-/// The pauses between attempts during an outage.
 const BACKOFF: Backoff = Backoff {
     first: Duration::from_secs(1),
     max: Duration::from_secs(5),

@@ -1,10 +1,10 @@
-//! The Nix stores that other members share, as a source of paths. A member's *offer* consists of *filters*, which list
-//! its paths compactly but may have false positives.
+//! Finds and fetches paths in the Nix stores that other members share. Such a member is a *sharer*. Its *offer*
+//! consists of *filters*, which list its paths compactly but may have false positives.
 //!
 //! **Trust**: a path needs a trusted signature (see [`nix_store`](crate::nix_store)). Its bytes can be verified only as
 //! a whole, by the NAR's hash. Up to [`VERIFIED_FIRST_MAX`], this node does that before it serves the first byte,
-//! unless it takes over a minute. A larger NAR is streamed, so the *sharer* (the member that offers it) hashes it
-//! first, unless a public cache has signed it. A sharer is banned if it hashed a NAR, sent all of it, and it was wrong.
+//! unless the transfer takes too long. A larger NAR is streamed to the client, so the sharer hashes it before sending,
+//! unless a public cache has signed it. A sharer is banned if it hashed a NAR, sent all of it, and it was wrong.
 //!
 //! **Limits**: a member announces that its offer has changed, and the others fetch its filters. A lookup queries at
 //! most [`MEMBERS_MAX`] members whose filter has the path. NARs are kept only with `nix-store.keep-copies`, and this
@@ -69,12 +69,13 @@ pub(crate) struct NixStoreSource {
     members: Mutex<BTreeMap<NodeId, Arc<MemberStore>>>,
     /// Ends when the members' offers have been fetched for the first time, or the deadline for that has passed.
     sync: StartupSync,
-    /// Counts all members' overdue *pieces* (parts of NARs). Any of them suggests that this node's own line is full.
+    /// Counts the overdue parts of NARs from all members. While there are any, this node's own network may be
+    /// saturated, so the links wait longer before they consider a member silent.
     late_pieces: Arc<AtomicUsize>,
     /// The paths that a member has just built, and that may still be missing from its filter.
     expected: Mutex<ExpiringMap<StorePathHash, NodeId>>,
-    /// The members that were queried for each served narinfo. A large cluster may disconnect them before Nix requests
-    /// the NAR.
+    /// The members that were queried for each served narinfo, so that they can be redialed when Nix requests the NAR.
+    /// Only a large cluster needs this, because it dials members on demand and may have disconnected them by then.
     offered_by: Mutex<ExpiringMap<StorePathHash, Vec<NodeId>>>,
 }
 
@@ -86,8 +87,8 @@ impl PathSource for NixStoreSource {
         )
     }
 
-    /// Nix stores send only uncompressed NARs, by path. As a last resort, this reconnects to the members that offered
-    /// the path, and queries all members, because just after a start no filter has arrived yet.
+    /// Nix stores send only uncompressed NARs, by path. `LastResort`, the second pass after every source has missed,
+    /// redials the members that offered the path, and ignores the filters, which are missing just after a start.
     fn find_nar<'a>(&'a self, query: &'a NarQuery, scope: SearchScope) -> LookupFuture<'a> {
         Box::pin(async move {
             if query.encoding != NarEncoding::Plain {
@@ -98,6 +99,7 @@ impl PathSource for NixStoreSource {
                 let sharers = self.offered_by.lock().find(&hash, Instant::now()).cloned();
                 let sharers = sharers.unwrap_or_default();
                 let network = &self.context.network;
+                // `reach` connects to any one node of a slice, so each sharer gets its own call.
                 join_all(sharers.chunks(1).map(|sharer| network.reach(sharer))).await;
             }
             self.find(&query.cache, hash, Some(query.nar), scope).await
@@ -156,7 +158,6 @@ impl NixStoreSource {
         join_all(self.context.connected().into_iter().map(fetch)).await;
     }
 
-    /// Fetches the filters of a member again.
     pub(crate) fn on_offer_changed(&self, node: NodeId) {
         if self.local.config.nix_store.take {
             self.tasks.spawn(self.member(node).refresh());
@@ -168,8 +169,8 @@ impl NixStoreSource {
         self.expected.lock().insert(hash, node, 1, Instant::now());
     }
 
-    /// Returns how long the resolver should wait for a sharing member before it queries all peers' caches. Returns
-    /// `None` unless a member's filter has the path and nobody has announced it as stored in the cache.
+    /// Returns how long the resolver should wait for a sharer before it also queries all peers' caches. That pays only
+    /// if a filter has the path and nobody has announced it as stored in the cache, so otherwise the result is `None`.
     pub(crate) fn head_start(&self, cache: CacheId, hash: &StorePathHash) -> Option<Duration> {
         let sharer = self
             .members
@@ -180,7 +181,7 @@ impl NixStoreSource {
         if self.context.view.is_announced(cache, hash) {
             return None;
         }
-        // By default the peers' deadline fills the last third, so a sharer that never replies adds no further wait.
+        // By default a query of the peers' caches takes up to a third of this timeout, so both lookups end together.
         Some(sharer.link.lookup_timeout() * 2 / 3)
     }
 
@@ -198,7 +199,7 @@ impl NixStoreSource {
         (offering, bytes)
     }
 
-    /// Returns the first trusted narinfo, remembered or newly requested, that has the hash `nar` if that is given.
+    /// Finds a trusted narinfo in the members' earlier replies, or else queries them. If `nar` is set, it must match.
     async fn find(
         &self,
         cache: &Arc<Cache>,
@@ -253,7 +254,8 @@ impl NixStoreSource {
         })
     }
 
-    /// Checks the path's privacy here too, because the member may know less of private caches, or run an older version.
+    /// Whether the path is private and must stay out of `cache`. The sharer checks that too, but may know fewer private
+    /// caches, or run an older version.
     async fn is_hidden(&self, cache: CacheId, info: &Arc<PathInfo>) -> bool {
         let local = Arc::clone(&self.local);
         let info = Arc::clone(info);
@@ -325,7 +327,7 @@ impl NixStoreSource {
     }
 }
 
-/// A background worker that forgets members that are gone, and polls silent ones to find out when they are back.
+/// A worker that forgets members that are gone, and requests the offers of silent ones to find out when they are back.
 pub(crate) struct MemberStoreWatcher(pub(crate) Arc<NixStoreSource>);
 
 impl Worker for MemberStoreWatcher {
@@ -419,7 +421,7 @@ pub(super) fn withheld_bytes(nar_size: u64) -> WithheldBytes {
 }
 
 /// Returns whether the sharer must compare a NAR's hash, or only its size, with Nix's database before it sends it.
-/// Wrong bytes from Nix's last substituter fail a build, so either the sharer or this node hashes before Nix gets any.
+/// Wrong bytes fail a build if Nix has no other substituter, so the sharer hashes unless this node withholds them all.
 pub(super) fn first_check(nar_size: u64) -> CheckLevel {
     match withheld_bytes(nar_size) {
         WithheldBytes::Everything => CheckLevel::Size,
@@ -433,7 +435,7 @@ const VERIFIED_FIRST_MAX: u64 = 64 << 20;
 const MEMBERS_MAX: usize = 4;
 /// A member checks a large path before it sends it. Nix gives up after five minutes.
 pub(super) const FIRST_BYTES_MAX: Duration = Duration::from_secs(240);
-/// An offer takes two round trips or more.
+/// The first offers get at least this long to arrive, because each takes two round trips or more.
 const SYNC_DEADLINE_MIN: Duration = Duration::from_secs(1);
 /// A transfer goes on for this long after its last client has left, so that the client can reconnect.
 const LINGER: Duration = Duration::from_secs(2);

@@ -1,10 +1,9 @@
 //! Chooses the members from which to request a *promise* to keep a path, until it has enough copies. It does no I/O.
 //!
-//! A promise is a record in a member's log, and is about a *version*: a path with one particular NAR. A *successor* is
-//! a member whose confirmed promise lets the requester withdraw its own, in a *handover*. A *holder* has announced that
-//! it stores a NAR. A *writer* may write the cache. The *directory* is the state derived from all logs. A member's
-//! `CopyPolicy` is to keep `All` paths, those requested of it, or only its `Own`. A *legacy* member runs an older
-//! release that logs no promises. Every search except a `Repair` is a handover.
+//! A promise is a record in a member's replicated log, and is about a *version*: a path with one particular NAR.
+//! A `Repair` search adds missing copies. Every other search is a *handover*: this node wants to withdraw its promise,
+//! and first needs a *successor*, a member that confirms its own promise in a reply. A member's `CopyPolicy` is to keep
+//! `All` paths, those requested of it, or only its `Own`. A *legacy* member runs an old release that logs no promises.
 
 use std::collections::BTreeMap;
 
@@ -34,16 +33,16 @@ impl CacheMembers {
             candidates.retain(|node| !relied_on.contains(node));
         } else {
             candidates.retain(|node| *node != self.me);
-            // A logged promise may have been withdrawn by now, so the reachable members must confirm theirs.
+            // A logged promise may have been withdrawn by now, so only those of unreachable members count unconfirmed.
             relied_on.retain(|node| *node != self.me && !candidates.contains(node));
         }
-        // Outside a handover, a member that keeps all paths fetches its copy without a request from others.
+        // A handover queries every member that keeps all paths. A repair leaves each of them to fetch its own copy.
         let mut always_queried = candidates.clone();
         always_queried.retain(|node| {
             self.policy(*node) == CopyPolicy::All
                 && (goal != SearchReason::Repair || *node == self.me)
         });
-        // A writer trusts only writers. A read-only member could otherwise make it drop the last copy.
+        // If this node may write the cache, so must its successor. A mere reader could make it drop the last copy.
         let mut trusted = candidates.clone();
         trusted.retain(|node| !self.may_write || self.may_both_write(*node));
         let others = self.members.keys().filter(|node| **node != self.me).count();
@@ -51,6 +50,7 @@ impl CacheMembers {
             goal,
             target_copies: match goal {
                 SearchReason::Repair | SearchReason::Yield => self.target_copies(),
+                // This is the usual target, but for a cluster without this node.
                 SearchReason::Evict => self.replicas.min(others).max(1),
                 SearchReason::Leave => 1,
             },
@@ -74,7 +74,7 @@ impl CacheMembers {
     ) -> Vec<NodeId> {
         let mut holders = directory.holders(copies.nar);
         if goal == SearchReason::Repair && directory.is_shared_nar(self.cache, copies.nar) {
-            // Others may hold this NAR for a different path. Preferring them would separate this path from its closure.
+            // Several paths have this NAR. Preferring members that store it for another would split this one's closure.
             holders.retain(|node| *node == self.me || self.is_legacy(*node));
         }
         let willing = self.members.keys().copied().filter(|node| {
@@ -121,8 +121,8 @@ impl CacheMembers {
         })
     }
 
-    /// Returns whether the push is recent and from a neighbour, so near members go first. The pusher's neighbours
-    /// agree on which members are near. Later repairs may begin at any site, and need the ranking that all sites share.
+    /// Returns whether the push is recent and from this LAN. Only then do near members go first, since the nodes of one
+    /// LAN agree on who is near. Later repairs may begin at any site, and need the ranking that all sites share.
     fn is_new_and_near(&self, push: PusherAndPushTime) -> bool {
         self.now.0.abs_diff(push.at.0) < NEW_FOR_SECONDS
             && self.is_connected(push.by)
@@ -151,12 +151,11 @@ impl PusherAndPushTime {
 pub enum SearchReason {
     /// The path has too few copies.
     Repair,
-    /// The member needs the space. If too few others have any, the path is left with fewer copies, so that pushes can
-    /// continue.
+    /// The member needs the space. One successor is enough if no more have capacity, so that pushes can continue.
     Evict,
     /// The member has space, but does not want the path. It keeps the path until the others have all copies.
     Yield,
-    /// The member leaves. Its successor makes the other copies.
+    /// The member leaves the cluster. It seeks only one successor, which then repairs the number of copies.
     Leave,
 }
 
@@ -221,7 +220,7 @@ impl PromiseSearch {
         unqueried.take(missing).copied().collect()
     }
 
-    /// Records the reply of a member.
+    /// Records the reply of a member, which is then not queried again.
     pub fn record_reply(&mut self, node: NodeId, reply: KeepReply) {
         self.replies.insert(node, reply);
     }
@@ -261,7 +260,7 @@ impl PromiseSearch {
         trusted.copied()
     }
 
-    /// Returns the [`successor`](Self::successor), if the requester may withdraw its promise now.
+    /// Returns the successor if this node may withdraw now: nobody is still fetching, and a `Yield` has all its copies.
     pub fn successor_of_handover(&self) -> Option<NodeId> {
         if self.has(KeepReply::Working) || (self.goal == SearchReason::Yield && !self.is_complete())
         {

@@ -1,6 +1,8 @@
 //! The record with which a node (its *author*) publishes a store path in its replicated log, and its binary encoding.
-//! A record *ends* when it no longer publishes its path. A *quarantine* removes a faulty path, and also ends the
-//! records whose authors had not seen it yet. A path's *version* is the path with one particular NAR.
+//!
+//! A *removal* of a path *ends* (cancels) the records whose ids it lists. Records that its author did not know may end
+//! too, as `origin` and `renews` decide, so that only a new push brings the path back. A *quarantine* is the removal of
+//! a faulty path, and ends even a new push, unless its author had already seen the quarantine.
 
 use attic_store::narinfo::ContentAddress;
 use attic_store::pusher::{FirstPushers, PathPushRecord};
@@ -19,7 +21,7 @@ use crate::raw_record::RECORD_LEN_MAX;
 /// narinfo lines (`info.other_lines`) are left out where they would make the record too long.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PathRecord {
-    /// The cache.
+    /// The cache that the path is published in.
     pub cache: CacheId,
     /// The path's narinfo fields.
     pub info: PathInfo,
@@ -38,22 +40,21 @@ pub struct PathRecord {
     pub origin: OriginalPush,
     /// The time of the path's latest quarantine that the author knew of, or 0. Releases before 0.3.0 leave it `None`.
     pub seen_quarantine: Option<UnixTime>,
-    /// The members that first pushed this version of the path, according to the author. They follow `seen_quarantine`
+    /// The members that first pushed the path with this NAR, according to the author. They follow `seen_quarantine`
     /// on the wire, so a record without that field has none.
     pub pushers: FirstPushers,
 }
 
-/// The push that a path record goes back to.
-///
-/// A push is identified by its time, which is later than every removal of the path that its node knew of.
+/// The time of the push that a path record goes back to. The pushing node sets it later than every removal of the path
+/// that it knows, even if clocks disagree, so that those removals do not apply to the push.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum OriginalPush {
     /// The record was written by an older release, which does not tell a push from a repeat.
     #[default]
     Unstated,
-    /// The record announces this push. It ends with a removal that names it, or a quarantine unseen by its author.
+    /// The record announces this push. Only a removal that lists it, or a quarantine unseen by its author, ends it.
     Push(UnixTime),
-    /// The record publishes the path again without a new push. Any removal after the time of that push ends it.
+    /// The record publishes the path again without a new push. Any removal at or after this time ends it.
     Repeat(UnixTime),
 }
 
@@ -84,8 +85,8 @@ impl PathRecord {
         }
     }
 
-    /// Whether the author was unaware of the quarantine at this time, which then ends the record without naming it.
-    /// For an older record, the time of the push decides. One that has neither time counts as not ended.
+    /// Whether the quarantine made at time `quarantine` ends this record because its author had not seen it. Without
+    /// `seen_quarantine`, that is assumed unless the push came later. A record that states neither time is not ended.
     pub(crate) fn is_ended_by_quarantine(&self, quarantine: UnixTime) -> bool {
         match (self.seen_quarantine, self.origin) {
             (Some(seen), _) => seen < quarantine,

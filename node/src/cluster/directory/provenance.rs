@@ -3,15 +3,15 @@
 //! A member *announces* a path with a *record* in its signed log, which all members replicate. A *dot* is the id of
 //! such a record. A *manifest* is the list of a NAR's chunks, and an *object* is a NAR with one particular manifest.
 //!
-//! Chunks are shared by all caches, and a record identifies a NAR only by hashes. A writer of any
-//! cache could thus announce a private cache's NAR without having it, and a node that assembled it
-//! from local chunks would leak it to that cache's readers. Two rules prevent this:
+//! Chunks are shared by all caches, and a record identifies a NAR only by hashes. A writer of cache A could thus
+//! announce a NAR of the private cache B without having it, and a node that assembled it from local chunks would leak
+//! it to A's readers. Two rules prevent this:
 //!
-//! - A NAR request names a cache. It is served only if a local path of that cache has the NAR, or
-//!   the NAR is being downloaded for that cache.
-//! - A path is stored only if its bytes were supplied for its cache, by a push or by peers asked
-//!   for that cache. Local chunks and the S3 bucket qualify only if the announcer could read all their contents, or if
-//!   a *keeper* (a member that writes the bucket, by the same rule) has announced the path as *durable* (stored there).
+//! - A NAR request names a cache. It is served only if the NAR belongs to that cache or is being downloaded for it.
+//! - A path is stored only if its bytes were *supplied* for its cache: pushed to it, or sent by peers in reply to a
+//!   request that named it. Chunks that are already on this node or in the S3 bucket may be reused only if that leaks
+//!   nothing: the announcer may read all of them anyway, or a *keeper* (a member that writes the bucket) has already
+//!   applied this rule and announced the path as *durable* (stored in the bucket).
 //!
 //! So a cache's readers get only data that a contributor had or could read. This needs no extra requests but costs
 //! bandwidth: if the announcer may not read every private cache on this node, even local chunks are fetched again.
@@ -73,7 +73,7 @@ impl ChunkReuseChecker {
 
     /// Records that a NAR was fetched for a cache, or written to the bucket for it by a keeper.
     pub(crate) fn mark_supplied(&self, object: ChunkedNarId) {
-        // Each entry has the weight 1, so the map is bounded by their number.
+        // The 1 is the entry's weight, so `SUPPLIED_MAX` limits the number of entries.
         self.supplied.lock().insert(object, (), 1, Instant::now());
     }
 
@@ -87,16 +87,16 @@ impl ChunkReuseChecker {
         let object = announced.object();
 
         self.was_supplied(&object)
-            || self.is_announcer_trusted(cache, &object)
+            || self.is_reuse_harmless(cache, &object)
             || (self.belongs_to(cache, &object) && has_manifest(&self.local, &object))
     }
 
-    /// Like `may_reuse`, for taking a complete local NAR, whose manifest does not matter. This call blocks.
+    /// Like `may_reuse`, but for a complete local NAR. Only its own chunks are read, so any manifest will do. Blocks.
     pub(crate) fn may_reuse_whole_nar(&self, announced: &AnnouncedNar) -> bool {
         let cache = announced.cache;
         let object = announced.object();
 
-        self.is_announcer_trusted(cache, &object) || self.belongs_to(cache, &object)
+        self.is_reuse_harmless(cache, &object) || self.belongs_to(cache, &object)
     }
 
     /// Returns whether the record's zstd frames (compressed chunks) come from a member that may sign for every cache.
@@ -120,7 +120,7 @@ impl ChunkReuseChecker {
         self.is_announced_by(record, |node| self.view.may_sign(node, record.cache))
     }
 
-    /// Returns whether a trusted member has announced the record's manifest first-hand.
+    /// Returns whether a member that passes `is_trusted` received the push, and announced it with this same manifest.
     fn is_announced_by(&self, record: &PathRecord, is_trusted: impl Fn(NodeId) -> bool) -> bool {
         let nar = NarTag::of(&record.info.nar_hash);
         let (cache, hash) = key_of(record);
@@ -145,9 +145,9 @@ impl ChunkReuseChecker {
         self.local.bucket.get().is_none() || self.view.count_unopened_caches() == 0
     }
 
-    /// Returns whether no data is private, or an announcer of the object may read all data available to this node, or a
-    /// keeper has announced the object as durable, and so has applied the same check.
-    fn is_announcer_trusted(&self, cache: CacheId, object: &ChunkedNarId) -> bool {
+    /// Returns whether any chunk may be reused for the object, by the second rule above: no data is private, or one of
+    /// its announcers may read all data that this node can reach, or a keeper has announced it as durable.
+    fn is_reuse_harmless(&self, cache: CacheId, object: &ChunkedNarId) -> bool {
         if self.is_all_public() {
             return true;
         }
@@ -224,9 +224,9 @@ pub(crate) fn is_upstream(local: &LocalNode, cache: &Cache, info: &PathInfo) -> 
     keys.verify(&fingerprint, &info.signatures).is_some()
 }
 
-/// Returns whether `author` received the push itself; a member also repeats others' records without having the bytes.
-/// The record's `origin` says so, but older versions omit it. So it is also enough that the record re-signs no other
-/// records (`renews`), and lists its author as a pusher without `witnesses`, the members that passed that claim on.
+/// Returns whether `author` received the push itself, as opposed to copying another's record without having the bytes.
+/// Either the record announces the push, or it lists its author as a pusher without `witnesses`, the members that
+/// passed that claim on. The latter does not count for a record that only signs earlier ones again (`renews`).
 fn is_first_hand(record: &PathRecord, author: NodeId) -> bool {
     let mut pushers = record.pushers.iter();
     matches!(record.origin, OriginalPush::Push(_))

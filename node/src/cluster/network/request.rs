@@ -29,7 +29,7 @@ pub(crate) trait PeerRequest {
 
     fn into_query(self) -> PeerQuery;
 
-    /// Extracts the response. Returns `None` if `reply` belongs to another kind of request.
+    /// Returns `None` if `reply` belongs to another kind of request.
     fn response(reply: PeerReply) -> Option<Self::Response>;
 }
 
@@ -93,7 +93,7 @@ impl SendPolicy {
 /// Implements [`PeerRequest`] for `Request => Response, POLICY`. `send` builds the query; `receive` matches a reply.
 macro_rules! request {
     (
-        $request:ty => $response:ty, $class:ident;
+        $request:ty => $response:ty, $policy:ident;
         send $fields:pat => $query:expr;
         $(receive $reply:pat => $value:expr;)+
     ) => {
@@ -101,7 +101,7 @@ macro_rules! request {
             type Response = $response;
 
             fn send_policy(&self) -> SendPolicy {
-                SendPolicy::$class
+                SendPolicy::$policy
             }
 
             fn into_query(self) -> PeerQuery {
@@ -223,6 +223,7 @@ request! {
     receive PeerReply::FindPrivate(matches) => matches;
 }
 
+/// The response to a `PushedByQuery`: one page of the paths that a token's user has pushed to the member.
 pub(crate) struct PushedPathsPage {
     pub(crate) paths: Vec<StorePathHash>,
     /// Whether the oldest pushes are no longer on record.
@@ -242,7 +243,7 @@ request! {
     receive PeerReply::Sign(reply) => reply;
 }
 
-/// Requests the path that a [`SignRequest`] names by its hash.
+/// Requests a path record that was too long for its [`SignRequest`], which carried only this BLAKE3 hash of it.
 pub(crate) struct FetchPathToSign(pub(crate) [u8; 32]);
 request! {
     FetchPathToSign => Option<PathRecord>, CONNECTED_ONLY;
@@ -311,7 +312,7 @@ request! {
     receive PeerReply::Keep(decisions) => decisions;
 }
 
-/// Queries which of these NARs a keeper (a member that writes the S3 bucket) finds intact there. It returns the paths.
+/// Asks a *keeper* (a member that writes the S3 bucket) which of these paths are intact there, each with the given NAR.
 #[derive(Clone)]
 pub(crate) struct FindInBucket {
     pub(crate) cache: CacheId,
@@ -371,7 +372,7 @@ request! {
     receive PeerReply::IsLeaving(is_leaving) => is_leaving;
 }
 
-/// Requests a `NotifyPushing` at the member's next push. The response tells whether it has recently received one.
+/// Subscribes to a `NotifyPushing` at the member's next push. The response tells whether it has had a push recently.
 pub(crate) struct WatchPushes;
 request! {
     WatchPushes => bool, CONNECTED_ONLY;

@@ -1,9 +1,9 @@
 //! Retires a cache's old signing keys: removes them from its settings, and their signatures from its paths.
 //!
-//! In a cluster, an *owner*, a member that controls the cache, does this. The others follow its *log*, the replicated
-//! list of its changes (*records*). The owner first signs the paths with the current key, by *notes*: records with only
-//! signatures. *Legacy* members run an older release that cannot read notes, so for them each path is *renewed*: it
-//! gets a complete new record.
+//! A path that only the old keys have signed would become unusable, so it is signed with the current key first. In a
+//! cluster, an *owner* of the cache does this by appending *notes*, records with only signatures, to its replicated
+//! log. *Legacy* members run an older release that ignores notes. While there are any, the path is also *renewed*: it
+//! gets a complete new record, which the owner may write only if it has the NAR.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,7 +28,7 @@ use crate::sys::clock::{unix_now, until_next_idle_poll, until_next_second};
 use crate::sys::task::blocking;
 use crate::sys::worker::Worker;
 
-/// The worker that retires old keys when their time is up.
+/// The worker that retires old keys when they expire.
 pub(crate) struct KeyRetirer(pub(crate) Arc<JobContext>);
 
 impl Worker for KeyRetirer {
@@ -145,7 +145,8 @@ impl SharedCacheKeyRetirer {
         Ok(())
     }
 
-    /// Waits briefly for the connected members' logs, then for this node's queued records, so that no path is missed.
+    /// Makes sure that no path is missed. It waits briefly until this node has contacted its peers after startup and
+    /// has caught up with one of them, if any is connected. Then it waits until its own queued records are in the log.
     async fn catch_up(self: &Arc<Self>) -> Result<(), LogChangeError> {
         let context = &self.cluster.context;
         let mut changes = context.events.subscribe(ClusterEvent::DirectoryApplied);
@@ -160,7 +161,7 @@ impl SharedCacheKeyRetirer {
             .await
     }
 
-    /// Writes notes for those paths of the next page that only the retiring keys have signed. Returns the page.
+    /// Writes notes for the next page's paths that have a version (NAR) no remaining key has signed. Returns the page.
     fn sign_page(
         &self,
         after: Option<StorePathHash>,
@@ -193,7 +194,7 @@ impl SharedCacheKeyRetirer {
         Ok(left.len() as u64)
     }
 
-    /// Renews the paths none of whose own records is signed by a remaining key. Returns those that it could not renew.
+    /// Renews each path unless a full record, not just a note, has a remaining key's signature. Returns the failures.
     fn renew(&self, hashes: Vec<StorePathHash>) -> Result<Vec<StorePathHash>, LogChangeError> {
         let view = &self.cluster.context.view;
         let mut left = Vec::new();
@@ -213,7 +214,7 @@ impl SharedCacheKeyRetirer {
             if view.may_have_missed_removals() {
                 return Err(LogChangeError::OutOfTouch);
             }
-            // A record lets the cache's readers fetch the NAR, so a copy that belongs to another cache is not enough.
+            // The record entitles the cache's readers to the NAR, so it must not expose another cache's private copy.
             let provenance = &self.cluster.paths.provenance;
             if !provenance.may_reuse_whole_nar(&AnnouncedNar::of(&record)) {
                 left.push(hash);
@@ -268,6 +269,7 @@ pub(crate) fn retire_local_keys(
 ) -> Result<(), CacheError> {
     // A crash may have interrupted the rotation, and left paths that the current key has not signed yet.
     local.publisher.sign_all(cache)?;
+    // The keys stay scheduled on disk until `forget_retired`, so that the worker repeats these steps after a crash.
     let now = unix_now();
     let cache = local.caches.schedule_retirement(&cache.name, keys, now)?;
     // The signatures are dropped first, so that no path has them when clients see that the keys are gone.

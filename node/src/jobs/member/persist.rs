@@ -21,6 +21,7 @@ use crate::sys::worker::Worker;
 
 /// The worker that saves peers' addresses to a file, and keeps this node's membership current with [`update_records`].
 pub(super) struct MembershipUpkeepWorker {
+    /// Writes this node's membership records to its replicated log, and gives access to the cluster's files.
     records: Arc<MemberAnnouncer>,
     addresses: Arc<AddressBook>,
     saved: Vec<Multiaddr>,
@@ -69,8 +70,8 @@ impl Worker for MembershipUpkeepWorker {
         Ok(SAVE_EVERY)
     }
 
-    /// New addresses and records that await the log are saved at once. After a restart, a node that was revoked or
-    /// has lost its peers' addresses may have no peer from which to learn them again.
+    /// New addresses and unlogged records are saved at once, because a restart could lose them for good: a node without
+    /// addresses, or one that has just been revoked, may reach no peer from which to learn them again.
     async fn woken(&mut self) {
         tokio::select! {
             () = self.records.members.unlogged_added.notified() => {}
@@ -79,12 +80,12 @@ impl Worker for MembershipUpkeepWorker {
     }
 }
 
-/// Keeps this node's certificate and heartbeat (`introduce`) in its log, which all members read. It appends the
-/// *unlogged* records, which are the revocations learnt and the rights granted in handshakes. On a node that has the
-/// key that admits members, it also refreshes that key's backup file.
+/// Renews this node's certificate when due, and publishes it and a periodic sign of life in its log (`introduce`). It
+/// then appends the *unlogged* records: revocations learnt and rights granted in handshakes, so far only in memory.
+/// On a node that has the key that admits members, it also refreshes that key's backup file.
 fn update_records(records: &MemberAnnouncer) -> Result<(), LogChangeError> {
-    // The cluster forgets removals of paths after a while. An absence longer than that is saved, so that even after a
-    // restart this node does not announce its old paths again, which could bring removed ones back.
+    // The cluster forgets removals of paths after a while. A node that was offline for longer must not announce its old
+    // paths again, which could bring removed ones back. The absence is saved so that this still holds after a restart.
     if records.view.may_have_missed_removals() {
         records.members.files.record_absence(unix_now())?;
     }
@@ -101,7 +102,7 @@ pub(super) struct PeerNameSaver {
     context: ClusterContext,
     names: Arc<NodeNames>,
     new_peers: EventSubscription,
-    /// The number of remaining polls. The name of a new peer arrives only shortly after its connection.
+    /// The number of remaining quick polls. A peer's name arrives a little after it connects, so this worker polls.
     tries_left: u32,
     /// The new text of the file, kept for a retry if the write fails, since `take_unwritten` returns it only once.
     unsaved: Option<String>,

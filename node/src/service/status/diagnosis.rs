@@ -30,7 +30,7 @@ use crate::sys::random::random;
 use crate::sys::task::blocking;
 
 /// Looks for a path on this node's disk and at its sources. If none has it, queries the members for the reason.
-/// `own` says whether this machine's Nix store counts as a source. Only the admin learns of its unshared paths.
+/// `own` says whether this machine's Nix store is a source. Its unshared paths look absent to all but the admin.
 pub(crate) async fn diagnose(
     services: &Arc<Services>,
     caller: &Caller,
@@ -88,7 +88,7 @@ pub(crate) async fn diagnose(
         own_store,
         ..PathDiagnosis::default()
     };
-    // A narinfo from a member's Nix store stays cached for a while after the member goes offline, so check again.
+    // A narinfo from a member's Nix store may be a stale cached one, so it counts only if a member still offers it.
     if (diagnosis.served.is_none() || origin == Some(Origin::NixStore))
         && let Some((shared, cluster)) = services.as_shared(&cache)
     {
@@ -132,7 +132,8 @@ fn removal_reason(
     removed.contains(&hash).then_some(RemovalReason::Removed)
 }
 
-/// Counts the paths in the closure of a diagnosed path that would be lost with this machine, if there are any.
+/// Counts the paths in the closure of a diagnosed path that exist only on this machine, if there are any. It also asks
+/// the *servers*, the members that keep every path, whether they are still copying them or are full.
 pub(crate) async fn find_unreplicated(
     services: &Arc<Services>,
     caller: &Caller,
@@ -148,11 +149,11 @@ pub(crate) async fn find_unreplicated(
         .await?;
     let builds = &findings.builds;
     let held_back = builds.count(&[OnlyHereReason::HeldBack]);
-    // A token learns nothing about paths that automatic pushes hold back in the queue: they may be private builds.
+    // `HeldBack` paths stay in the push queue because they may be private, so a token must learn nothing about them.
     if held_back > 0 && matches!(caller, Caller::Token(_)) {
         return None;
     }
-    // If the path is neither served nor waiting to be pushed, the diagnosis already has a better explanation.
+    // These three reasons mean that a push is pending. An unserved path without one is explained by the diagnosis.
     let queued = held_back + builds.count(&[OnlyHereReason::Queued, OnlyHereReason::NoSigner]);
     if diagnosis.served.is_none() && queued == 0 {
         return None;
@@ -160,8 +161,8 @@ pub(crate) async fn find_unreplicated(
     Some(findings.query_servers(SERVER_WAIT).await)
 }
 
-/// Whether the caller may learn nothing of members and their Nix stores: it is a *tenant* (somebody outside the team
-/// who has caches on this node), or it uses a tenant's cache with a token that may not create caches of every name.
+/// Whether the caller may learn nothing of members and their Nix stores. That applies to a *tenant*, somebody outside
+/// the team who has caches on this node, and to any token on a tenant's cache, unless it may create caches of any name.
 pub(crate) fn is_outsider(caller: &Caller, cache: &Cache) -> bool {
     let is_limited = matches!(caller, Caller::Token(_)) && !caller.may_create_any_name();
     caller.is_tenant() || (is_limited && cache.settings.tenant)
@@ -246,8 +247,8 @@ async fn bucket_readers(
     Some(readers.map(|node| cluster.name_of(node)).collect())
 }
 
-/// Returns the name of a member that is online but exchanges no paths with this node, with the reason: its connection
-/// exists (`is_open`) but cannot carry paths (`is_connected`), or only another peer reaches it.
+/// Returns "name (reason)" for a member that is online but cannot exchange paths with this node (not `is_connected`).
+/// Either it has a connection (`is_open`) that is unfit for paths, or only another peer reaches it.
 fn describe_unreachable(cluster: &Cluster, node: NodeId) -> Option<String> {
     let context = &cluster.context;
     if context.is_connected(&node) {
@@ -262,7 +263,7 @@ fn describe_unreachable(cluster: &Cluster, node: NodeId) -> Option<String> {
 }
 
 /// Looks the path up as Nix's request would. If a *public cache*, an external one like cache.nixos.org, has signed it,
-/// that cache and the members are two `sides` that compete to deliver it. The result says which would be used, and why.
+/// the node compares the speeds of two `sides`, that cache and the members. The result says which would win, and why.
 async fn find_at_source(
     services: &Services,
     cache: &Arc<Cache>,
@@ -294,7 +295,8 @@ async fn find_at_source(
     Some((served, path.origin))
 }
 
-/// Notes in `served` the side that would not be used, or its fault. `left_to` is set if the public cache would deliver.
+/// Notes in `served` why the public cache cannot deliver the path, or else which side is the `other_source`. If the
+/// public cache would be preferred, it replaces the members in `served.from`, and `left_to` gets its URL.
 async fn describe_public_cache(served: &mut ServedPath, sides: &RaceSources) {
     let url = sides.public_cache.public_url().map(ToString::to_string);
     let public_cache = url.as_deref().unwrap_or(describe_origin(Origin::Upstream));

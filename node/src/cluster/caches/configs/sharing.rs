@@ -2,7 +2,7 @@
 //!
 //! A cache is announced in this node's *log*, which all members replicate. A random `seed` yields its owner key, which
 //! signs its configuration, and its *genesis*, the founding record that determines its id. Its paths are announced a
-//! *page* (batch) at a time, its pins with the first. Its *escrow* is a copy of the owner key for the administrators.
+//! *page* (batch) at a time, under the lock `lock_paging`. Its pins are announced with the first page.
 
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::{CacheId, NodeId};
@@ -100,8 +100,8 @@ impl CacheConfigWriter {
         Ok(self.owner_seed(id)?.is_some())
     }
 
-    /// Revokes a cache with the cluster key. This is for a cache that is not in escrow, and whose *creators* (the nodes
-    /// that published its configuration) are all revoked: no member can change it, yet they may still sign for it.
+    /// Revokes an *orphaned* cache with the cluster key: all nodes that published its configuration are revoked, and
+    /// administrators have no copy (*escrow*) of its owner key. No member can change it, yet those nodes keep its keys.
     ///
     /// **Errors**: [`LogChangeError::NotOwner`] if the cache is not orphaned, and [`LogChangeError::Orphaned`] if
     /// this node does not have the cluster key.
