@@ -151,7 +151,7 @@ impl PrefetchSession {
         let planned = self.runner.plan.lock().on_requested(nar, path);
         self.runner.requested.notify_one();
         if planned.is_none() {
-            // The NAR may belong to an earlier run. Requests are kept, to be replayed once its paths are in the plan.
+            // The NAR may belong to an earlier run. Once that is restored, requests are replayed to skip their NARs.
             let remembered = self.unfetched.lock().take(self.client, nar, Instant::now());
             if !remembered.is_empty() {
                 restores.running += 1;
@@ -193,7 +193,7 @@ impl PlanRunner {
     }
 
     /// Adds the paths of an earlier run to the plan. They are looked up again, since they may have been stored or
-    /// removed, and their sources may have changed. `Hidden` leaves this machine's Nix store out of that lookup.
+    /// removed, and their sources may have changed. `Hidden` skips this machine's Nix store, which needs no prefetch.
     async fn restore(self: Arc<Self>, cache: Arc<Cache>, mut hashes: Vec<StorePathHash>) {
         let store = self.resolver.downloads.store().clone();
         let name = cache.name.clone();

@@ -4,7 +4,7 @@
 //! is the path with one particular NAR. The submodules define the larger record bodies, and how cache settings `merge`.
 //!
 //! **Shape**: `kind (1 byte) ‖ length (varint) ‖ body`. The body is postcard, with trailing bytes allowed for fields of
-//! newer versions. Records are stored and forwarded byte for byte. Unknown or unreadable records are kept but ignored.
+//! newer releases. Records are stored and forwarded byte for byte. Unknown or unreadable records are kept but ignored.
 //!
 //! [`Directory`]: crate::directory::Directory
 
@@ -84,23 +84,23 @@ pub enum Record {
     PathPart(PathPart),
     /// The rights of a member.
     Rights(Signed<MemberRights>),
-    /// Paths that were removed on request. Outlasts the [`PathRemovalRecord`] that names their records.
+    /// Keeps paths that were removed on request from coming back. Unlike `Remove`, it names paths, and it outlasts it.
     Tombstones(TombstoneRecord),
     /// New signatures for paths that are published already.
     Notes(AddedSignatures),
-    /// The author *promises* to keep its copy of these paths until it withdraws. Only promised copies count.
+    /// The author *promises* to keep these paths until it withdraws. Only such copies count towards the wanted number.
     Promise(PromiseRecord),
     /// The author no longer promises to keep these paths.
     Withdraw(PromiseRecord),
     /// Where the author can be dialed.
     Contact(MemberContact),
-    /// The author's daily heartbeat. Versions of the program that predate promises write none.
+    /// The author's daily heartbeat. Releases that predate promises write none.
     Presence(MemberPresence),
     /// A build log or a realisation that goes with a path.
     Attachment(Attachment),
     /// Drops the logs of ended CI jobs, which were members briefly. The author has copied the records that still count.
     Forget(Signed<EndedJobs>),
-    /// A record of a newer version, kept as it is.
+    /// A record of a newer release, kept as it is.
     Unknown {
         /// Its kind.
         kind: u8,
@@ -206,7 +206,7 @@ impl TombstoneRecord {
 
     fn decode(body: &[u8]) -> Option<Self> {
         let (mut tombstones, rest): (Self, _) = postcard::take_from_bytes(body).ok()?;
-        // Unreadable trailing bytes are ignored, since all versions must obey the removal.
+        // Unreadable trailing bytes are ignored, since all releases must obey the removal.
         tombstones.versions = read(rest).unwrap_or_default();
         Some(tombstones)
     }
@@ -282,7 +282,7 @@ pub struct Pin {
     pub keep: u32,
     /// The creation time, used for display and to find the newest pins.
     pub created_at: UnixTime,
-    /// Whether the cache's readers may look it up. Encoded only if set; older versions do not read it.
+    /// Whether the cache's readers may look it up. Encoded only if set; older releases do not read it.
     #[serde(deserialize_with = "false_if_absent", skip_serializing_if = "Not::not")]
     pub published: bool,
 }
@@ -490,7 +490,7 @@ pub(crate) mod kind {
 }
 
 impl RawRecord<'_> {
-    /// Decodes the body. Returns [`Record::Unknown`] if this version cannot read it.
+    /// Decodes the body. Returns [`Record::Unknown`] if this release cannot read it.
     pub fn decode(&self) -> Record {
         decode_known(self.kind, self.body).unwrap_or_else(|| Record::Unknown {
             kind: self.kind,

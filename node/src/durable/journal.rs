@@ -45,14 +45,14 @@ pub(crate) struct JournalWriter {
     next: u64,
     /// The last journaled sequence number of each log.
     journaled: BTreeMap<NodeId, u64>,
-    /// The bucket must have at least this many entries of this journal.
+    /// How many entries this journal is known to have. If a listing shows fewer, the bucket has lost some.
     entry_count: u64,
     /// Whether earlier entries are gone, and with them the references of durable paths.
     pub(super) has_lost_references: bool,
 }
 
 impl JournalWriter {
-    /// Finds the end of the journal. Retries until the bucket responds and may be written, as after `s3 adopt`.
+    /// Retries `open` until the bucket responds and may be written. `s3 adopt` permits a new bucket and ends the pause.
     pub(crate) async fn open_with_retry(
         context: &ClusterContext,
         members: &Arc<MembershipState>,
@@ -72,7 +72,8 @@ impl JournalWriter {
         }
     }
 
-    /// Finds the journal's end, checks that the bucket is the cluster's, and resumes from the saved position.
+    /// Finds the journal's end in the bucket, starting from `last_saved`, the last entry that `save` noted locally. It
+    /// checks that the bucket is the cluster's and whether it has lost data, and resumes from the saved log positions.
     async fn open(
         context: &ClusterContext,
         members: &Arc<MembershipState>,
@@ -95,7 +96,7 @@ impl JournalWriter {
         if end.last.is_none() {
             check_listing_order(local).await?;
         }
-        // This node has written before, but its last saved entry (the search's hint) or the genesis is gone.
+        // This node has written before, but that entry (`is_hint_gone`) or the genesis is no longer in the bucket.
         let is_lost = last_saved.is_some() && (end.is_hint_gone || !has_genesis);
         if is_lost {
             bucket.record_loss().await;
@@ -117,7 +118,7 @@ impl JournalWriter {
         });
         // The numbering continues after a loss, because members remember their positions in this journal.
         let number = end.last.as_deref().max(last_saved).map_or(0, entry_number);
-        // Probes of the bucket request this entry, to notice if the bucket is emptied.
+        // The bucket's health checks request `own_entry`, to notice if the bucket is emptied.
         bucket.own_entry.lock().clone_from(&end.last);
         Ok(Self {
             local: Arc::clone(local),
@@ -230,8 +231,8 @@ fn announce_escrows(view: &DirectoryView, log: &LogWriter, journaled: &BTreeMap<
     log.append_durable(&dots);
 }
 
-/// Returns whether a bucket without the cluster's objects may be written. It may if it is the cluster's first bucket,
-/// or the same one as before and was emptied. Any other bucket may be the result of a mistyped name.
+/// Returns whether a bucket without the cluster's objects may be written: if it is the same one as before, emptied, or
+/// the first (this node has not written and no path is durable). Any other may be the result of a mistyped name.
 async fn may_fill(
     view: &DirectoryView,
     log: &Arc<LogWriter>,

@@ -58,8 +58,7 @@ use crate::sys::worker::{UNTIL_WOKEN, Worker};
 /// Writes this keeper's packs and its journal.
 ///
 /// New paths are queued here as their records arrive, the [`WriteBehindWorker`] uploads them, and the garbage collector
-/// rewrites durable ones. A record is announced as durable only after the five steps above. The other bucket jobs also
-/// use this type's handles, on every member with a bucket.
+/// rewrites durable ones. The other bucket jobs also use this type's handles, on every member with a bucket.
 pub(crate) struct BucketUploader {
     pub(crate) bucket: Arc<SharedBucket>,
     pub(super) log: Arc<LogWriter>,
@@ -68,6 +67,7 @@ pub(crate) struct BucketUploader {
     pub(super) context: ClusterContext,
     pub(super) paths: Arc<ClusterPathFetcher>,
     pub(crate) backlog: Arc<UploadBacklog>,
+    /// The paths that were announced as durable, but that the bucket has lost. This list is saved on disk.
     reuploads: ReuploadList,
     /// The cell is empty until the end of the journal has been found.
     pub(super) journal: OnceCell<AsyncMutex<JournalWriter>>,
@@ -80,7 +80,7 @@ pub(super) struct WriteBehindWorker {
     scan_at: Instant,
     /// When new log segments are next journaled, even if no path is due.
     journal_at: Instant,
-    /// How often the bucket had been listed when the journal was last checked. Each new listing causes another check.
+    /// The count of bucket listings at the last journal check. A listing newer than any sign of loss causes another.
     checked_listings: u64,
     /// Whether the backlog has told the worker to stop, which it does after a last write of the journal.
     has_ended: bool,

@@ -1,7 +1,8 @@
-//! Selects the peers of a node in a cluster that is too large for a *full mesh* of connections: the *persistent* ones,
-//! which stay connected, and those that are needed right now. A *hub* is a member that relays for members behind
-//! routers. The *lasting* members are all but the nodes of CI jobs. If only those jobs make the cluster too large
-//! (`is_large`), the lasting members still form a full mesh.
+//! Selects a node's peers in a cluster that `is_large`: too large for a *full mesh*, in which all connect to all.
+//!
+//! A few *persistent* peers stay connected, and others are dialed on demand. A *hub* relays for members behind routers.
+//! The nodes of CI jobs are *temporary* members, and all others *lasting*. If only the jobs make the cluster large, all
+//! lasting members are persistent peers, so they still form a full mesh.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -25,7 +26,7 @@ pub(super) struct PeerSelection {
     pub(super) persistent: Arc<BTreeSet<NodeId>>,
     /// Whether `persistent` has to be chosen again.
     pub(super) is_stale: bool,
-    /// The unconnected members that were requested on demand.
+    /// The unconnected members that were dialed on demand. None is dialed that way again while it is listed here.
     requests: BTreeMap<NodeId, OnDemandDialRequest>,
     /// The connected peers, each with the time at which it was last needed.
     peers: BTreeMap<NodeId, Instant>,
@@ -45,7 +46,7 @@ impl PeerSelection {
         if list.lasting().count() > list.limits.full_mesh {
             self.groups = CandidateGroup::all(&list, me);
         }
-        // A member that has moved is worth a new attempt.
+        // A member whose addresses have changed is worth a new attempt.
         let is_same = |node: &NodeId| {
             list.members.contains_key(node) && list.addresses(node) == self.list.addresses(node)
         };
@@ -128,8 +129,8 @@ impl PeerSelection {
         self.peers.len()
     }
 
-    /// Returns the members to dial so that one of `nodes` gets connected: two at first, more with each call, and also
-    /// the hubs of members that have not connected in time.
+    /// Returns the members to dial so that any one of `nodes` gets connected. The caller repeats this until one is.
+    /// Each round dials two more members than all earlier rounds have `tried`, preferring those not known to fail.
     pub(super) fn request_connection(&mut self, now: Instant, nodes: &[NodeId]) -> Vec<NodeId> {
         // If some are connected already, the first few of them are only marked as needed, so that they stay.
         let mut connected = nodes.to_vec();
@@ -153,6 +154,7 @@ impl PeerSelection {
         }
         to_dial.sort_by_key(|node| self.unreachable.contains(node));
         to_dial.truncate((tried.len() + FIRST_DIALS).min(STEP_DIALS_MAX));
+        // A tried member may be reachable only through a relay, so its hubs with listed addresses are dialed, once.
         for node in tried {
             if let Some(request) = self.requests.get_mut(&node)
                 && !std::mem::replace(&mut request.has_tried_hubs, true)
@@ -173,8 +175,8 @@ impl PeerSelection {
         to_dial
     }
 
-    /// Returns which of the peers that this node has `dialed` to disconnect. Up to [`LINGERING_MAX`] unneeded ones stay
-    /// for `limits.linger`. Beyond that number, idle peers are closed first, starting with the least recently needed.
+    /// Narrows the peers that this node has `dialed` to those to disconnect. Up to [`LINGERING_MAX`] unneeded ones stay
+    /// for `limits.linger`, or while busy. Beyond that number, idle peers go first, the least recently needed first.
     pub(super) fn surplus_peers(
         &mut self,
         now: Instant,
@@ -203,7 +205,7 @@ impl PeerSelection {
 
 /// The most members of one group that are dialed, even if most of them are offline.
 const CANDIDATES_MAX: usize = 128;
-/// The first step of a request dials two members, in case one is offline. Later steps dial more, up to the maximum.
+/// The first round of a request dials two members, in case one is offline. Later rounds dial more, up to the maximum.
 const FIRST_DIALS: usize = 2;
 const STEP_DIALS_MAX: usize = 16;
 /// After a member has failed to connect on demand, no caller waits for it again for this long.

@@ -1,7 +1,7 @@
-//! Works out from a path's log records which members have pushed it, to find the paths that only one vouches for.
+//! Works out from a path's log records who has pushed it, to find the paths that rest on an untrusted member's word.
 //!
-//! A record names the pushers that its author knew, so this information outlasts the pushers' own logs. Only the
-//! author's signature is checked, so a claim about another pusher lists the members that passed it on (`witnesses`).
+//! A record names the first two pushers that its author knew, so this outlasts the pushers' own logs. Only the author's
+//! signature is checked, so a claim about another pusher lists the members that passed it on (`witnesses`).
 
 use attic_store::pusher::{FirstPushers, PathPushRecord};
 use attic_store::{NarHash, StorePathHash};
@@ -30,7 +30,7 @@ impl Directory {
     }
 
     /// How far `member` is responsible for a path, and the latest time (Unix seconds) at which it may have pushed it.
-    /// If the path has several versions, the greatest involvement counts.
+    /// Of several versions, the greatest counts, in the order `None`, `Shared`, `Unknown`, `Unconfirmed`, `Sole`.
     pub fn involvement<L: LogStore>(
         &self,
         log: &L,
@@ -57,15 +57,15 @@ impl Directory {
     ) -> Result<(), LogError> {
         let hash = *record.info.path.hash();
         record.pushers = self.pushers(log, (record.cache, hash), &record.info.nar_hash)?;
-        // Fields are encoded by position, so the pushers would be lost if the optional field before them were unset.
+        // Fields are encoded by position, so the pushers would be lost if `seen_quarantine`, before them, were unset.
         if !record.pushers.is_empty() && record.seen_quarantine.is_none() {
             record.seen_quarantine = Some(self.seen_quarantine(record.cache, hash));
         }
         Ok(())
     }
 
-    /// The path's valid records, with their authors. The author must have had write access to the cache, and no removal
-    /// may have ended the record, either by naming its id (*dot*) or indirectly (`stale_reason`).
+    /// The path's valid records, with their authors, who must have had write access. `live_dots` gives the ids of those
+    /// not removed. A *stale* one is void all the same: it only repeats a removed push, or its path is quarantined.
     fn authored_records<L: LogStore>(
         &self,
         log: &L,
@@ -95,7 +95,8 @@ fn involvement(records: &[&(NodeId, PathRecord)], member: NodeId) -> (PushRespon
     let mut latest = 0;
     for (author, record) in records {
         let pushers = record.pushers_stated_by(*author);
-        // `pushers` lists only first pushes, so the record's own push time is used if the member may be behind it.
+        // `pushers` has only the times of first pushes, so the record's time is used. It may be that of the member's
+        // push if the member wrote the record, if no pusher is named, or if the member is a pusher or a witness.
         if *author == member || pushers.is_empty() || !pushers.iter().all(is_independent_of(id)) {
             latest = latest.max(record.pushed_at().0);
         }

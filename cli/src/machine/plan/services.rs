@@ -42,6 +42,7 @@ pub(super) fn set_up(
     if desired.service == Some(ServiceGoal::Running) {
         steps.extend(copy_program(services));
         steps.extend(add_user(services, manager));
+        // `moved_to` is a data directory that the operator has chosen instead of `DATA_DIR`.
         if data.is_empty {
             steps.extend(data.moved_to.clone().map(SetupStep::CreateDataDir));
         }
@@ -49,13 +50,13 @@ pub(super) fn set_up(
     }
     // Any step so far has changed the configuration, program or account, so the services must restart.
     let needs_restart = !steps.is_empty();
-    // The pusher is stopped or changed first, since it starts with the node.
+    // Starting the node starts the pusher too, so the pusher is stopped or rewritten first. `pusher` is its cache.
     if current.pusher.is_some() && desired.pusher.is_none() {
         steps.extend(units.stop(&PUSHER));
     }
     let has_new_filter = desired.push_filter != current.push_filter;
     let is_pusher_due = updates_files || desired.pusher != current.pusher || has_new_filter;
-    let mut is_changed = needs_restart;
+    let mut restarts_pusher = needs_restart;
     if is_pusher_due && let Some(cache) = &desired.pusher {
         let filter = &desired.push_filter;
         let text = unit::pusher_text(manager, program(services), cache, filter, data);
@@ -67,7 +68,7 @@ pub(super) fn set_up(
                 desired.push_filter.to_words().join(" ")
             )));
         }
-        is_changed |= !written.is_empty();
+        restarts_pusher |= !written.is_empty();
         steps.extend(written);
     }
     if updates_files {
@@ -75,7 +76,7 @@ pub(super) fn set_up(
         steps.extend(units.set_up_node(start, needs_restart));
     }
     if is_pusher_due && desired.pusher.is_some() && desired.service != Some(ServiceGoal::Updated) {
-        steps.extend(units.start(&PUSHER, is_changed));
+        steps.extend(units.start(&PUSHER, restarts_pusher));
         if let Some(parent) = &data.foreign_parent {
             steps.push(SetupStep::LeaveToOperator(format!("builds cannot be queued below {}, which belongs to another user: give it to root or move the data, and run this command again", parent.display())));
         }
@@ -83,7 +84,8 @@ pub(super) fn set_up(
     steps
 }
 
-/// The steps that come after the edit of nix.conf, which remove what it no longer names.
+/// The steps that come after the edit of nix.conf, which remove what it no longer names. Only `Running` has replaced
+/// the copied program, so only it may drop the roots of the old program's libraries.
 pub(super) fn take_down(
     observed: &MachineSnapshot,
     current: &MachineSetup,
@@ -184,6 +186,7 @@ impl UnitPlanner<'_> {
         &self.observed.system.services
     }
 
+    /// Whether the unit's file is *ours*: written by `install`, and not by the operator or the package.
     fn has_written(&self, unit: &ServiceUnit) -> bool {
         let text = self.observed.text(unit.file(self.manager));
         text.is_some_and(|text| unit::is_ours(self.manager, &text))
@@ -213,22 +216,22 @@ impl UnitPlanner<'_> {
         if self.services().is_packaged && self.has_written(&NODE) {
             return steps;
         }
-        let mut is_changed = needs_restart;
+        let mut is_any_changed = needs_restart;
         for unit in [NODE, FOLLOWER] {
             let mut written = Vec::new();
             if !self.services().is_packaged {
                 written = self.write(&unit, unit.text(self.manager, COPIED_PROGRAM));
             }
-            let is_new = !written.is_empty();
+            let is_written = !written.is_empty();
             steps.extend(written);
-            is_changed |= is_new;
+            is_any_changed |= is_written;
             if start && self.manager == Launchd {
-                steps.extend(self.start(&unit, needs_restart || is_new));
+                steps.extend(self.start(&unit, needs_restart || is_written));
             }
         }
         // systemd starts the `follow` service together with the node.
         if start && self.manager == Systemd {
-            steps.extend(self.start(&NODE, is_changed));
+            steps.extend(self.start(&NODE, is_any_changed));
         }
         steps
     }
@@ -358,8 +361,8 @@ fn program(services: &ServicesState) -> &'static str {
     }
 }
 
-/// Creates the node's config.toml, or edits the settings that `install` has options for. `has_upstream` makes the node
-/// query cache.nixos.org in place of Nix, on a machine without internet.
+/// Creates config.toml if the node is to run, and edits the settings that options name (`None` changes nothing). With
+/// `has_upstream`, the node queries cache.nixos.org in place of Nix, on a machine without internet.
 fn write_config(
     observed: &MachineSnapshot,
     current: &MachineSetup,

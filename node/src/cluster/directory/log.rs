@@ -47,12 +47,12 @@ pub(crate) struct LogFiles {
     open: Option<NodeId>,
     /// Counts the changes of all logs, and so gives each change a number.
     change_count: u64,
-    /// The logs that may have unsynced changes, each with the number of its last change.
+    /// The logs that may have unsynced changes, each with the number of its last change, or 0 for an earlier process's.
     unsynced: BTreeMap<NodeId, u64>,
     /// The logs that were compacted or repaired into a new file, each with the number of that change. The log's `path`
     /// is that of the copy until a sync renames it over the original.
     rewritten: BTreeMap<NodeId, u64>,
-    /// The files of forgotten logs, which are deleted after the next sync.
+    /// The files of the logs that `forget` has dropped entirely. They are deleted after the next sync.
     files_to_delete: Vec<PathBuf>,
     /// Whether a change should be synced although nobody waits for it.
     is_sync_requested: bool,
@@ -223,7 +223,7 @@ impl LogStore for LogFiles {
         if node != self.own {
             self.mark_changed(node);
         } else if !was_staged {
-            // A peer has returned a segment that the disk had lost.
+            // An own segment that was not staged comes from a peer, which has returned it after the disk lost it.
             self.request_sync(node);
         }
         Ok(())
@@ -288,7 +288,7 @@ impl LogStore for LogFiles {
             .map_err(at(node, seq))
     }
 
-    /// Rewrites the file only if at least half of it is dropped, since a rewrite copies all the rest.
+    /// Drops the segments before `seq`, but only if they are at least half of the file, since all the rest is copied.
     fn forget_before(&mut self, node: NodeId, seq: u64) -> Result<(), LogError> {
         let Some(log) = self.logs.get_mut(&node) else {
             return Ok(());

@@ -1,8 +1,8 @@
 //! A file that lists the locally published paths that may not have been announced to the cluster yet.
 //!
 //! To announce a path is to write its record to this node's replicated *log*. A path is added here before its commit to
-//! the store, and cleared once the log has it, so a crash loses no announcement. Hence a stored path with neither a
-//! record in force nor an entry here must have been removed from the cluster's cache.
+//! the store, and cleared once the log has it, so a crash loses no announcement. Hence a stored path that is neither
+//! announced nor listed here must have been removed from the cluster's cache.
 //!
 //! Only a record that is logged after an entry was added clears it: a removal that has yet to arrive may cancel the
 //! path's earlier records. A *quarantine* is a removal that also blocks automatic pushes, until a push *lifts* it.
@@ -215,7 +215,7 @@ impl OutboxEntries {
         self.paths.get(&(cache, *hash)).map(|entry| entry.cause)
     }
 
-    /// Returns the time of the quarantine that a pending push lifts, or 0.
+    /// Returns the time of the quarantine that a pending push lifts, or 0. `None` means that no new push is pending.
     pub(crate) fn seen_quarantine(&self, cache: CacheId, hash: &StorePathHash) -> Option<u64> {
         let entry = self.paths.get(&(cache, *hash))?;
         (entry.cause == AnnounceCause::Pushed).then_some(entry.seen)

@@ -111,8 +111,7 @@ impl PromiseRequester {
     }
 
     /// Requests that a legacy member confirm the paths that it has, and fetch the others (`Working`). Returns `None` if
-    /// it does not reply, or cannot take a handover because it is leaving the cluster. No log shows its copies, so
-    /// `older` remembers them, and how long `ago` it was told to fetch a path, which it is told at most once a day.
+    /// it does not reply, or cannot take a handover because it is leaving. No log has its copies, so `older` does.
     async fn request_from_legacy(
         &self,
         members: &CacheMembers,
@@ -135,6 +134,7 @@ impl PromiseRequester {
                 replies.push(KeepReply::Promised);
                 continue;
             }
+            // `ago` is the time since the member was told to fetch the path, or `None` if it was not within a day.
             replies.push(match older.record_missing(key, node) {
                 Some(ago) if ago < LEGACY_FETCH_MAX => KeepReply::Working,
                 Some(_) => KeepReply::NoCapacity,

@@ -70,7 +70,7 @@ impl<L: LogStore> Replica<L> {
         if let Some((shard, _)) = differing {
             self.handle_mismatch(now, from, shard);
         }
-        // Advance after a mismatch too, so that it is investigated only once.
+        // Advance after a mismatch too, so that it is investigated only once. The rest then waits for the next session.
         self.repair.shard = first.wrapping_add(SHARDS_PER_REQUEST);
         match self.repair.shard {
             // The shard number has wrapped around, so all shards are compared.
@@ -110,7 +110,7 @@ impl<L: LogStore> Replica<L> {
         let before = self.digest(shard);
         match self.directory.refold(&mut self.log) {
             Ok(true) => {}
-            // The log was damaged after verification. The next mismatch starts over.
+            // Nothing was refolded, since a log was damaged after its verification. The next mismatch starts over.
             Ok(false) => return,
             Err(error) => return self.actions.push(ReplicaAction::LogFailed(error)),
         }
