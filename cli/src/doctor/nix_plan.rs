@@ -1,5 +1,6 @@
 //! For `doctor PATH`: compares Nix's dry run, and the narinfos that Nix has cached, with what the node serves.
 //! Nix caches both hits and misses, so it may build a path that the node has by now, or hold on to an old narinfo.
+//! `is_netrc_ignored_by_daemon` tests whether the daemon distrusts this user: only trusted users may set `netrc-file`.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -205,7 +206,7 @@ impl NixDryRunCheck<'_> {
         };
         if !builds {
             // Nix plans to fetch, but a dry run checks no signatures, so the flake's keys are compared here. They have
-            // no effect if the daemon distrusts this user, which shows in that it ignores the user's `netrc-file`.
+            // no effect if the daemon distrusts this user.
             let keys = config[TRUSTED_KEYS].to_string();
             let mut served = self.needed_paths.served.iter();
             let is_key_missing = served.any(|(cache, _)| !keys.contains(&cache.public_key));
@@ -270,8 +271,7 @@ impl NixDryRunCheck<'_> {
     }
 }
 
-/// Reports a cache that only the user's settings list, if the daemon does not trust this user. The sign of that is that
-/// the daemon ignores the user's `netrc-file`, a setting that only trusted users may change.
+/// Reports a cache that only the user's settings list, if the daemon does not trust this user.
 fn unknown_to_daemon(cache: &CacheView, url: &str) -> Option<Problem> {
     let system = NixSettings::of_conf_dir("/etc/nix").ok()?;
     let is_allowed = system.has_substituter(url)

@@ -37,8 +37,8 @@ mod run;
 
 /// Collects the bucket's garbage, for the `gc` command, the [`PeriodicCollector`] and the repair of damaged packs.
 ///
-/// Only one run happens at a time. It deletes nothing unless the server has passed the [`BucketChecker`], and it
-/// continues if its caller is cancelled.
+/// Only one run happens at a time. It deletes nothing unless the [`BucketChecker`] has confirmed that the S3 server
+/// keeps the guarantees that safe deletion relies on.
 pub(crate) struct BucketCollector {
     pub(crate) writer: Arc<BucketUploader>,
     checker: Arc<BucketChecker>,
@@ -98,8 +98,8 @@ impl BucketCollector {
                 return false;
             }
         };
-        // A path that is not found in full is evidence of data loss, which is recorded. The lookup also drops vanished
-        // packs from this node's index of the bucket, which reveals paths that have lost only some chunks.
+        // Looks the paths up, and records a data loss if one is not found in full. As a side effect, the lookup drops
+        // vanished packs from this node's index of the bucket, which reveals paths that have lost only some chunks.
         let examined = &broken[..broken.len().min(EXAMINED_MAX)];
         let found = find_in_bucket(&writer.context, examined.to_vec(), &mut BTreeSet::new()).await;
         if found.is_ok_and(|found| found.len() < examined.len()) {
@@ -110,8 +110,8 @@ impl BucketCollector {
             .await
     }
 
-    /// Reports what a collection would delete if the paths in `without` were gone. Members announce paths by records in
-    /// their replicated logs, and `view.dots` returns the ids of those records.
+    /// Reports what a collection would delete if the paths in `without` were gone. A path exists as long as a record in
+    /// a member's replicated log announces it, so those records (`view.dots` returns their ids) are treated as removed.
     pub(crate) async fn dry_run(
         self: &Arc<Self>,
         force: bool,

@@ -95,11 +95,11 @@ pub(crate) enum ReplyData {
     Have(SectionAvailability),
     /// The peer has gained these sections.
     Gained(Vec<u32>),
-    /// The peer is fetching these sections from a far source, so that nodes on its local network need not do the same.
+    /// The peer is fetching these sections from a distant source, so nodes near it need not fetch them from there too.
     Intent(Vec<u32>),
     /// These other nodes are fetching the NAR too.
     Downloaders(Vec<NodeId>),
-    /// A requested frame, not yet verified.
+    /// A requested chunk, not yet verified.
     Chunk {
         chunk: u32,
         bytes: ReceivedFrame,
@@ -330,14 +330,14 @@ impl RequestLink {
         mut queue: mpsc::Receiver<EncodedFrame>,
     ) -> Result<(), LinkError> {
         send(&mut sender, greeting(self.context.cluster).encode()).await?;
-        let mut meter = PendingCreditCounter::default();
+        let mut pending_credit = PendingCreditCounter::default();
         loop {
             let frame = tokio::select! {
                 Some(frame) = queue.recv() => frame,
                 () = self.consumed.changed.notified() => {
                     let bytes = self.consumed.bytes.swap(0, Ordering::Relaxed);
                     let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
-                    let Some(bytes) = meter.record_consumed(bytes) else { continue };
+                    let Some(bytes) = pending_credit.record_consumed(bytes) else { continue };
                     // Count the credit before the peer can use it.
                     self.granted.fetch_add(bytes.into(), Ordering::Relaxed);
                     Frame::Credit { bytes }.encode()
@@ -403,7 +403,7 @@ impl RequestLink {
         }
     }
 
-    /// Cancels a request. Its remaining replies may be in flight already, so that many late ones are tolerated.
+    /// Cancels a request. Its remaining replies may be in flight already, so their number is added to `routes.late`.
     fn cancel_request(&self, number: RequestNumber) {
         let mut routes = self.routes.lock();
         let Some(route) = routes.open.remove(&number) else {
@@ -468,7 +468,7 @@ impl ReplyRoutes {
     }
 }
 
-/// Splits a frame into its request number, its reply and whether that is final. Returns `None` for other frames.
+/// Splits a message into its request number, its reply and whether that is the last. Returns `None` if it is no reply.
 fn split(
     frame: Frame,
     consumed: &Arc<UnreturnedCredit>,

@@ -49,9 +49,8 @@ impl TrackedFetch {
         });
     }
 
-    /// Adds the fetch's bytes to the savings, unless they came from outside the cluster, and its build, unless another
-    /// output has counted it. A path that the client has fetched recently is a retry, and adds nothing. A build counts
-    /// as *untimed* until one of its outputs reveals its duration. Blocks on the disk.
+    /// Adds the fetched bytes to the savings, unless they came from outside the cluster, and the build that Nix was
+    /// spared. A path that the client has fetched recently is a retry, and adds nothing. Blocks on the disk.
     fn count(self) -> Result<(), StoreError> {
         let Services { fetches, local, .. } = &*self.services;
         let candidates = self.candidates()?;
@@ -75,7 +74,8 @@ impl TrackedFetch {
         let mut builds = fetches.builds.lock();
         let build = builds.record_output(self.client, self.nar, derivers, Instant::now());
         drop(builds);
-        // The lock is held to the end, since Nix fetches the outputs of a build at the same time.
+        // A build counts once, at its first output, and as *untimed* until some output reveals its duration. The lock
+        // is held to the end, since Nix fetches the outputs of a build at the same time.
         let mut counted = build.counted.lock();
         let output_of = |deriver| {
             candidates

@@ -1,17 +1,11 @@
 //! Decides what happens to one path on one node. This pure function is run by both the node and the simulator.
 //!
-//! Gather a [`PathPlanInputs`], call [`plan`], and execute the [`PathAction`]s. A node does so whenever the path changes in
-//! its store or in the directory, and when a *sweep* (a scan of all paths) finds that the two differ. Planning a path
-//! again is harmless, so no rule depends on when that happens.
+//! Each member writes *records* to its replicated log, and the *directory* is the state derived from all logs. A record
+//! *announces* a *version* (a path with one particular NAR), and counts only if that is signed with the cache's key.
+//! A node *promises* a version by logging that it keeps it. `copies = "own"` keeps only its pushes, `"all"` every path.
 //!
-//! Each member publishes *records* in its *log*, which travels in *segments*. The *directory* is the state derived from
-//! all logs. A *version* is a path with one particular NAR. It is *announced* while a record lists it in the cache, and
-//! that record counts only if the version is *signed* with the cache's key.
-//!
-//! A path is *promised* if this node has recorded in its log that it keeps it. It is *bound* if it is undamaged, and
-//! this node has promised it or written its record. A copy that Nix has merely fetched is neither. A node has *caught
-//! up* once it has compared its logs with a member's since its start, and no segments are arriving. A node with
-//! `copies = "own"` keeps only its pushes; `"all"` keeps everything.
+//! [`plan`] turns a [`PathPlanInputs`] into [`PathAction`]s. It runs whenever the path changes in the store or in the
+//! directory, and when a *sweep* (a scan of all paths) finds that the two differ. Planning again is always harmless.
 //!
 //! Four things happen outside the plan, because they depend on a client, another member or the entire store:
 //!
@@ -45,7 +39,7 @@ pub enum PathAction {
     /// Show in `status` that the cluster is missing the record, and that this node may not write it.
     ReportUnrecorded,
     /// Fetch and promise this winning version, which replaces the stored one when it is complete. The path waits
-    /// if there is no capacity, or if the stored version is not bound and this node has `copies = "own"`.
+    /// if there is no capacity, or if this node has `copies = "own"` and the cluster does not rely on its copy.
     FetchRival(NarTag),
     /// Remove this record of a version that no member has, so that the stored version wins.
     RemoveRival(RecordId),
@@ -98,17 +92,19 @@ fn resolve_mismatch(
     stored: &StoredPath,
     mismatch: &PathMismatch,
 ) -> Vec<PathAction> {
-    let is_bound = stored.is_intact && (stored.is_promised || path.has_own_record);
+    // This node owes the cluster a copy that it has promised or announced, but not one that Nix has merely fetched.
+    let is_owed = stored.is_intact && (stored.is_promised || path.has_own_record);
     match *mismatch {
         PathMismatch::Signatures(ref info) => vec![PathAction::TakeSignatures(info.clone())],
         // Its record cannot be verified yet, but the key or the certificate for that may still arrive.
         PathMismatch::Unverified => vec![],
         // The path was stored ahead of its record, and is planned again when that arrives.
         PathMismatch::AwaitsRecord => vec![],
-        // This node has left and joined again, and no log has the path. If it cannot announce it, it keeps its copy.
+        // This node has left the cluster and joined again, and no log has the path.
         PathMismatch::Rejoined { is_signed, .. } if path.may_write && is_signed => {
             vec![PathAction::Announce]
         }
+        // It cannot announce the path now. It promises a copy that may be the only one, so that it is not evicted.
         PathMismatch::Rejoined { origin, .. } => {
             if stored.is_promised || origin == RejoinedPathOrigin::PushedWhileAway {
                 vec![PathAction::Promise, PathAction::Wait]
@@ -116,8 +112,8 @@ fn resolve_mismatch(
                 vec![]
             }
         }
-        // The next segment may bring a later push, which would overrule a removal.
-        _ if is_bound && path.sync_state == LogSyncState::CatchingUp => vec![PathAction::Wait],
+        // Records are still arriving. They may include a later push, which would overrule the deletions below.
+        _ if is_owed && path.sync_state == LogSyncState::CatchingUp => vec![PathAction::Wait],
         // Neither a use nor a *pin* (which protects a closure from expiry) undoes the commands `rm` and `quarantine`.
         PathMismatch::Removed => vec![PathAction::Delete(PathStatus::Removed)],
         // The member that let it expire had not seen this use or pin.
@@ -125,20 +121,21 @@ fn resolve_mismatch(
             vec![PathAction::Announce]
         }
         PathMismatch::Expired { .. } => vec![PathAction::Delete(PathStatus::Expired)],
-        // A path is doubtful if the cluster may have removed it, and forgotten that, while this node was away.
+        // `is_doubtful` means that the cluster may have removed the path, and dropped all traces of that, while this
+        // node was away. A use is then not enough to bring the path back.
         PathMismatch::Unrecorded {
             is_used,
             is_pinned,
             is_doubtful,
-        } => plan_unrecorded(path, is_pinned || (is_bound && is_used && !is_doubtful)),
+        } => plan_unrecorded(path, is_pinned || (is_owed && is_used && !is_doubtful)),
         PathMismatch::Replaced(ref replacement) => {
-            vec![plan_replaced(path, replacement, is_bound)]
+            vec![plan_replaced(path, replacement, is_owed)]
         }
     }
 }
 
 /// Plans a path that no log mentions. Either its record was lost, or it has expired and the compaction of a log has
-/// dropped all traces of it. So the retention period decides again, in the form of `is_needed`.
+/// dropped all traces of it. Once this node is sure to have all logs, it announces a needed path and deletes any other.
 fn plan_unrecorded(path: &PathPlanInputs, is_needed: bool) -> Vec<PathAction> {
     if path.sync_state != LogSyncState::CaughtUp {
         vec![PathAction::Wait]
@@ -151,19 +148,18 @@ fn plan_unrecorded(path: &PathPlanInputs, is_needed: bool) -> Vec<PathAction> {
     }
 }
 
-/// Plans a path for which another version, the *rival*, has won. A bound copy is dropped only if the path loses no copy
-/// by that. A rival *is kept* if the bucket or any member has it, even an offline one.
+/// Plans a path for which the directory prefers another version, the *rival*, to the stored one.
 fn plan_replaced(
     path: &PathPlanInputs,
     replacement: &ReplacedVersion,
-    is_bound: bool,
+    is_owed: bool,
 ) -> PathAction {
     let ReplacedVersion {
         dot, record, rival, ..
     } = replacement;
-    let may_overrule = is_bound && path.may_write && path.sync_state == LogSyncState::CaughtUp;
-    // If nobody has the rival, this node makes its own version win, by removing the rival's record (`dot` is its id) or
-    // announcing its own. Otherwise it switches once the rival is *in reach*, that is, can be fetched now.
+    let may_overrule = is_owed && path.may_write && path.sync_state == LogSyncState::CaughtUp;
+    // If neither the bucket nor any member, even an offline one, has the rival, this node makes its own version win:
+    // it removes the rival's record (`dot`), or announces its own. Otherwise it waits until it could fetch the rival.
     if !rival.is_kept && may_overrule {
         if replacement.is_announced {
             PathAction::RemoveRival(*dot)
@@ -174,7 +170,8 @@ fn plan_replaced(
         }
     } else if !rival.is_in_reach {
         PathAction::Wait
-    } else if rival.has_enough_copies && (!is_bound || path.trigger == PlanTrigger::NoCapacity) {
+    } else if rival.has_enough_copies && (!is_owed || path.trigger == PlanTrigger::NoCapacity) {
+        // Others have enough copies, and this node either owes none or has found no room for one.
         PathAction::Delete(PathStatus::Replaced(*dot, record.clone()))
     } else {
         PathAction::FetchRival(NarTag::of(&record.info.nar_hash))
@@ -195,7 +192,8 @@ fn plan_copies(path: &PathPlanInputs) -> Vec<PathAction> {
             actions.push(PathAction::RequestCopies(shortfall.nar));
         }
     }
-    // A path is unwanted if this node has `copies = "own"`, and only signed it for a pusher without the cache's key.
+    // A node that signs a path for a pusher without the cache's key promises it too. With `copies = "own"` that copy is
+    // unwanted, and is handed over once members that could keep it (*successors*) are available.
     if let Some(stored) = intact
         && stored.is_promised
         && stored.is_unwanted

@@ -81,8 +81,8 @@ impl Directory {
         })
     }
 
-    /// Indexes a touch, keeping the latest hour per path and author; `None` means that it is ignored. Each new path
-    /// uses up its author's quota. Encrypted records have their own, because not every node can read and count them.
+    /// Indexes a touch, keeping the latest hour per path and author; `None` means that it is ignored. A new path counts
+    /// against its author's quota. Encrypted records have a separate quota, as not every node can read and count them.
     pub(super) fn fold_touch(
         &mut self,
         author: u32,

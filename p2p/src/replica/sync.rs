@@ -1,5 +1,5 @@
 //! Anti-entropy: finds the log segments that a peer has and this node is missing, and serves such requests of peers.
-//! Every member copies every member's log, and applies its numbered segments to the `directory`, the cluster's state.
+//! Every member copies every member's log, and applies (*folds*) its numbered segments into the `directory`.
 //!
 //! A *session* with a peer has one request in flight, which its [`SyncStep`] names:
 //!
@@ -7,7 +7,8 @@
 //!    with a hash for each of 64 *groups* of logs. A `u64` is a set of groups.
 //! 2. `Tips` requests the tips in the groups that differ. A log that is longer there becomes a fetch *target*.
 //! 3. `Pull` fetches the targets. `Probe` finds where a compacted log now starts, and `Awaited` requests a log that the
-//!    targets depend on. `Shards` compares the directory's hashes with the peer's; `Repair` refetches damaged segments.
+//!    targets depend on. `Repair` refetches segments that are damaged here.
+//! 4. If the logs are equal, `Shards` checks that the directories are too, by comparing hashes of their parts.
 //!
 //! A response takes its session out of the table, and only `send_request` puts it back. So a session ends when it is
 //! dropped. Data flows only to the requester: `sync_back` invites the peer to sync in return.
@@ -95,8 +96,8 @@ impl<L: LogStore> Replica<L> {
         self.actions.push(ReplicaAction::Respond { id, bytes });
     }
 
-    /// A *joining* node has never caught up with its cluster. It syncs back even if the logs are equal, since only a
-    /// reply tells whether the peer has caught up.
+    /// Equal logs show that this node has caught up, unless it is *joining* (new, and never caught up), since the peer
+    /// may be new too. A hello does not tell that, but a reply does, so a joining node syncs back even then.
     fn respond_to_hello(&mut self, from: NodeId, summary: u64, sync_back: bool) -> SyncResponse {
         let mine = self.summary();
         let differs = mine.all != summary;
@@ -114,9 +115,9 @@ impl<L: LogStore> Replica<L> {
         }
     }
 
-    /// A CI job is a temporary member, whose log is dropped (*forgotten*) after it ends. A request for that log is
-    /// answered with the segments of other logs that announce the dropping of it and of later jobs' logs, so that the
-    /// requester stops waiting for them (`preview_forgets`). It asked for segments 1 to `to`, so it gets at most `to`.
+    /// A CI job is a temporary member, whose log is dropped (*forgotten*) after it ends. A peer that still requests it
+    /// would wait for ever, so it gets the segments of other logs that announce this drop and later ones instead. It
+    /// asked for segments 1 to `to`, so it gets at most `to` of them. Any other request is returned unchanged.
     fn redirect_dropped_log(&self, ranges: Vec<SegmentRange>) -> Vec<SegmentRange> {
         match ranges[..] {
             [SegmentRange { node, to, .. }] if self.directory.is_forgotten(node) => {
@@ -200,7 +201,8 @@ impl<L: LogStore> Replica<L> {
                     is_joining,
                 },
             ) => {
-                // `yours` is the peer's tip of this node's own log. A node that has lost segments must not write yet.
+                // `yours` is the peer's tip of this node's own log. If that is ahead, this node has lost segments, and
+                // must fetch them before it writes, or it would reuse their numbers.
                 self.record_own_tip(now, yours);
                 // Two joining nodes may both lack most logs, so a session between them does not count as catching up.
                 session.is_partial = is_joining && self.is_joining();
@@ -239,6 +241,7 @@ impl<L: LogStore> Replica<L> {
             (SyncStep::Probe { seq }, SyncResponse::Segments(segments)) => {
                 self.receive_probe(now, session, seq, &segments);
             }
+            // If the awaited log was dropped, these segments say so (see `redirect_dropped_log`), which ends the wait.
             (SyncStep::Awaited, SyncResponse::Segments(segments)) => {
                 for bytes in segments {
                     self.preview_forgets(bytes);

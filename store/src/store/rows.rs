@@ -4,7 +4,7 @@
 //! log; it may be *attached* to paths, and is removed with them. A *pin* is a named root that protects a closure, with
 //! one *generation* for each path that it was set to. A *lease* protects an upload's data from garbage collection. A
 //! *withheld* path is hidden because its removal could not be written. Paths are *evicted* to stay below the size cap,
-//! and *expire* when unused for too long. Both exclude publishing and pinning through the `publishing` lock.
+//! and *expire* when unused for too long. Both hold the `publishing` lock, so nothing is published or pinned meanwhile.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -60,7 +60,7 @@ impl Store {
     }
 
     fn publish_locked(&self, rows: Vec<PathRow>) -> Result<()> {
-        // Expiry has to allow for a jump of the system clock only if timestamps were stored, so that is recorded.
+        // The rows carry timestamps, so expiry must remember the clock's current setting in case the clock jumps later.
         self.inner.timeline.mark_used();
         for row in &rows {
             let nar = self.nar(&row.info.nar_hash)?;
@@ -254,7 +254,7 @@ impl Store {
         self.set_upload_names(vec![upload])
     }
 
-    /// Records several upload names.
+    /// Like [`Store::set_upload_name`], in one commit.
     pub fn set_upload_names(&self, uploads: Vec<UploadName>) -> Result<()> {
         let changes = uploads.into_iter().map(MetadataChange::UploadName);
         self.inner.commit(changes.collect())
@@ -412,7 +412,7 @@ impl Store {
         let unused = self.unused_since(cache, time, scope)?;
         for hashes in unused.paths.chunks(EXPIRE_BATCH_LEN) {
             let removed = self.remove(cache, hashes);
-            // This counter, unrelated to pins, tells callers to drop cached results, also after a partial failure.
+            // The store's change counter (no pin generation) makes callers drop cached results, even after an error.
             self.inner.advance_generation();
             removed?;
         }
@@ -464,7 +464,7 @@ impl Store {
 }
 
 impl StoreInner {
-    /// Fails if `row` refers to a path that was evicted lately and is available neither here nor elsewhere.
+    /// Fails if `row` refers to a path that the size cap evicted lately, and that is neither here nor elsewhere.
     fn check_references(
         &self,
         row: &PathRow,

@@ -3,7 +3,8 @@
 //!
 //! [`EvaluatedKeepRequest::next_step`] decides for each *version*, which is a path with one particular NAR. Slow work
 //! continues in the background. The reply is then `Working`, and the requester tries again later. In a *handover*, the
-//! requester wants to drop its own copy, and names the log positions (`frontiers`) that this node must have read.
+//! requester wants to drop its own copy. This node must first have read the members' logs up to the request's
+//! `frontiers`, since it might delete a path whose latest push it has not seen.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -63,7 +64,6 @@ struct FailedFetch {
     holders: Vec<NodeId>,
 }
 
-/// The work that is needed to handle the request for one path.
 enum KeepAction {
     Reply(KeepReply),
     /// The path is stored and verified, so it only has to be promised.
@@ -121,7 +121,7 @@ impl PromiseResponder {
         let Some(cache) = self.context.local.caches.find_shared(&id) else {
             return declined;
         };
-        // A cache that is marked `left` has not been reconciled with the cluster since this node rejoined.
+        // `left` is set from when this node leaves the cluster until it has rejoined and reconciled the cache's paths.
         if self.promises.is_leaving() || cache.settings.left.is_some() {
             return declined;
         }
@@ -201,7 +201,7 @@ impl PromiseResponder {
         let mut versions = Vec::new();
         for (index, hash) in hashes.iter().enumerate() {
             if is_handover {
-                // The requester is about to drop its copy, so an earlier reply that it has one must no longer count.
+                // `older` caches which members of older releases have a copy. The requester is about to drop its own.
                 self.promises.older.forget((id, *hash));
             }
             if let Some(record) = self.paths.finder.find_announced_or_query(id, *hash).await {
@@ -282,8 +282,8 @@ impl PromiseResponder {
         Ok((tasks, logged))
     }
 
-    /// Returns whether the requester, another member or the bucket can send the version. A connected requester counts,
-    /// as it may have the NAR unannounced. One of an older release that calls through a relay can send no paths.
+    /// Returns whether the requester, another member or the bucket can send the version. The requester may have the NAR
+    /// unannounced, so it counts whenever its connection can transfer paths (an older release's relayed one cannot).
     fn may_fetch(&self, members: &CacheMembers, requester: NodeId, version: PathVersion) -> bool {
         members.is_connected(requester)
             || members.is_in_reach(&self.context.view.directory(), version.hash, version.nar)
@@ -325,7 +325,8 @@ impl PromiseResponder {
         })
     }
 
-    /// Decides on a version that is not stored. It would replace `other`, whose promised bytes then count as free.
+    /// Decides on a version that is not stored. It replaces `other`, a stored version of the same path, only if it is
+    /// the one that the cluster serves (`view.path`). The bytes that are promised for `other` then count as free.
     fn task_for_missing(
         self: &Arc<Self>,
         cache: &SharedCache,
@@ -375,8 +376,8 @@ impl PromiseResponder {
         })
     }
 
-    /// Returns the reply for a version whose fetch has just failed, or `None` if a further member has the NAR by now.
-    /// That one is tried at once, because it may be a CI job that is gone before the failure expires.
+    /// Returns the refusal for a version whose fetch has just failed, or `None` if a member not tried yet has the NAR.
+    /// That member is tried at once, because it may be a CI job that is gone before the failure expires.
     fn recent_refusal(&self, id: CacheId, version: PathVersion) -> Option<KeepReply> {
         let key = (id, version);
         let failed = self.state.lock().failed.find(&key, now())?.clone();

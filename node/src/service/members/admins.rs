@@ -1,7 +1,8 @@
 //! Changes the rights of members, and adds and removes administrators, the members that have the cluster key.
 //!
-//! Rights are a role (a *keeper* may write the bucket) and *scopes* (the caches to read and write; *keyless* ones give
-//! no signing key). They spread through the replicated logs, and are *pending* until the member's certificate has them.
+//! Rights are a role (a *keeper* may write the S3 bucket) and *scopes*, the caches that the member may read and write.
+//! With *keyless* scopes (`--no-key`), it gets no signing keys, and others sign its pushes. New rights spread through
+//! the members' replicated logs, and are *pending* until the member has a new certificate that includes them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -49,8 +50,8 @@ pub(crate) async fn set_rights(
     let was_keyless = cluster.is_keyless(member.node);
     if change.no_key.unwrap_or(was_keyless) {
         scopes = scopes.keyless().map_err(Failure::bad_request)?;
-        // Keyless scopes are refused if an older member would still hand out the keys, or if this member owns a cache
-        // and so can make its own key. A change that only removes rights skips this, because it must always work.
+        // Refuses if a member of an older release would hand out the keys anyway, or if this member owns a cache and so
+        // can make its own key. Merely narrowing the scopes of a keyless member must always work, so it is not checked.
         if change.no_key.is_some() || !scopes.is_within(&member.scopes) {
             keyless::check_granters(cluster, &scopes)?;
             keyless::check_owns_nothing(cluster, member.node)?;
@@ -66,7 +67,7 @@ pub(crate) async fn set_rights(
     let has_arrived = || async { !cluster.view.has_pending_rights(member.node) };
     let is_older = is_of_older_version(cluster, member.node);
     cluster.context.network.reach(&[member.node]).await;
-    // `reach` has dialed the member. Waiting is useless if no connection is open, or it is too old to apply rights.
+    // `reach` has dialed the member. Waiting is useless if no connection is open, or its release cannot apply rights.
     let pending = if cluster.context.is_open(&member.node) && !is_older {
         !wait_until(cluster, has_arrived).await
     } else {
@@ -149,8 +150,8 @@ pub(crate) async fn step_down(cluster: &Cluster) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Gives a member the rights of a ticket (an invitation) unless it has used that before, and returns whether it did. A
-/// *counted* ticket has a limited number of uses, and an *open* one does not. Blocks on the disk.
+/// Gives an existing member the rights of a ticket (an invitation), and returns whether it did. A *counted* ticket
+/// records its uses, and applies only at a member's first. A keyless member stays keyless. Blocks on the disk.
 pub(crate) fn redeem_ticket_for(
     cluster: &Cluster,
     member: NodeId,
@@ -179,7 +180,7 @@ pub(crate) fn redeem_ticket_for(
         TicketKind::Open(_) if now() > not_after => {
             return Err(AdmissionRefusal::TicketExpired { not_after });
         }
-        // An open ticket's uses are not recorded. So that it cannot undo `member set`, it never replaces set rights.
+        // An *open* ticket can be reused, which could undo `member set`. So it applies only if no rights were ever set.
         TicketKind::Open(_) => (ticket.terms(), rights.is_none()),
     };
     if should_apply {
@@ -218,7 +219,7 @@ pub(crate) async fn announce(
     terms: (Role, Scopes),
     change: impl FnOnce(MemberRights) -> MemberRights,
 ) -> Result<(), Failure> {
-    // The key suffices, because a node that restores a backup has it before it is an administrator.
+    // Having the key is enough, because a node that restores a backup calls this before it is an administrator.
     let key = cluster.members.cluster_key();
     let key = key.map_or_else(|| require_admin(cluster), Ok)?;
     let rights = cluster.members.sign_rights(&key, node, terms, change);
@@ -274,7 +275,7 @@ fn unknown_caches(cluster: &Cluster, scopes: &Scopes) -> Vec<String> {
     patterns(&unknown)
 }
 
-/// Returns the caches whose signing key the member knows but may no longer have, so that it should be replaced.
+/// Returns the caches whose signing key should be replaced, because the member knows it but loses the right to it.
 fn caches_to_rotate(cluster: &Cluster, before: &Scopes, after: &Scopes) -> Vec<String> {
     let caches = cluster.view.caches().into_iter();
     let names = caches.map(|(.., config)| config.genesis.name);

@@ -1,6 +1,6 @@
-//! Resolves name conflicts when a node joins a cluster: a local cache gives its name up to the cluster's cache. To
-//! *adopt* a cluster's cache is to create it here. A *shared* cache belongs to the cluster (`shared_as` is its id). A
-//! *detached* cache became local when this node left a cluster, which its setting `left` names.
+//! Resolves name conflicts when a node joins a cluster and *adopts* its caches, that is, creates them here. A local
+//! cache gives its name up to the cluster's cache. A cache here is either *shared* (`shared_as` is its cluster-wide
+//! id), purely local, or *detached*: it was shared until this node left the cluster that its setting `left` names.
 
 use std::sync::Arc;
 
@@ -36,7 +36,7 @@ pub(crate) async fn adopt_caches(
     adopted.await
 }
 
-/// Frees the name of each cache that is yet to be adopted. Its detached copy (`returning`) will be shared again.
+/// Frees the name of each of the cluster's caches that is yet to be adopted, unless a shared cache holds that name.
 fn free_names(services: &Services, cluster: &Cluster) -> Result<CacheNameChanges, Failure> {
     let caches = &services.local.caches;
     let applier = &cluster.parts.applier;
@@ -49,10 +49,11 @@ fn free_names(services: &Services, cluster: &Cluster) -> Result<CacheNameChanges
         if is_taken_by_shared || caches.find_shared(&id).is_some() {
             continue;
         }
+        // A node that rejoins may still have this very cache, detached. That copy will be shared again.
         let returning = applier.find_detached(id, &config)?;
         if let Some(returning) = &returning {
-            // The copy is renamed only if a conflict once gave it a fallback name (`NAME-ID`), and if the cluster's
-            // name for it is not held by a cache that was detached from this cluster too.
+            // It keeps its name, so nothing needs freeing, unless a conflict once displaced it to `NAME-ID`. Then it
+            // gets the proper name, except if the holder was detached from this cluster too, and so may also return.
             let was_displaced = fallback_names(&name, id).any(|other| other == returning.name);
             let left = same_name.as_ref().and_then(|cache| cache.settings.left);
             if !was_displaced || left.is_some_and(|left| left.cluster == cluster.id) {
@@ -81,7 +82,7 @@ fn drop_or_rename(
     let caches = &services.local.caches;
     let store = &services.local.store;
     let from = cache.name.clone();
-    // A detached cache that still has its signing key is one that this node owns in another cluster, so it must stay.
+    // A detached cache keeps its signing key only if this node owned it. Dropping it would lose that key.
     let is_owned = cache.settings.left.is_some() && cache.secret.is_some();
     if store.paths(&from, None, 1)?.is_empty() && !is_owned {
         caches.destroy(&from, store)?;

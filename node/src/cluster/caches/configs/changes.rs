@@ -1,9 +1,9 @@
-//! Changes the configuration of a cache. Only its *owners* may do that: its creator and every administrator.
+//! Changes the configuration of a cache. That takes its *owner key*, which its creator and every administrator have.
 //!
 //! A change goes into this node's replicated log first, and the local settings follow it as on any other member. So a
 //! crash loses no key, and concurrent changes are merged by `Directory::merged_cache`. Unless an older release wrote
-//! it, a configuration has a *history*, which says when each signing key came into use and when it *ends* (expires).
-//! `settings.left` is set from when this node leaves the cluster until it has rejoined and compared the cache's paths.
+//! it, a configuration has a *history* of the keys that sign paths: when each came into use and when it *ends*
+//! (expires). `settings.left` is set from when this node leaves the cluster until it has rejoined and caught up.
 
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::CacheId;
@@ -20,8 +20,8 @@ use crate::cluster::replica::change_error::LogChangeError;
 use crate::cluster::replica::writer::PendingCommit;
 
 impl CacheConfigWriter {
-    /// Merges concurrent changes, removes ended keys that an older program version has brought back, and adds a key
-    /// history to caches that such a version created here, all by an empty change. It does not wait for the log.
+    /// Republishes each configuration that has unmerged concurrent changes, ended keys that an older release brought
+    /// back, or no history. `announce_change` repairs all three by itself. This does not wait for the log.
     pub(in crate::cluster::caches) fn merge_configs(&self) -> Result<(), LogChangeError> {
         for cache in self.local.caches.shared() {
             let Some(config) = self.view.cache(cache.id) else {
@@ -54,14 +54,15 @@ impl CacheConfigWriter {
         config
     }
 
-    /// Returns whether a change by this node is still on its way to the log.
+    /// Returns whether this node's last change, whose number is in `versions`, is still on its way to the log.
     pub(crate) fn is_changing(&self, id: CacheId) -> bool {
         let logged = self.view.cache(id).map(|config| config.version);
         self.versions.lock().get(&id).copied() > logged
     }
 
-    /// Returns whether the local settings take precedence over `config`. They do only on the creator (which has the key
-    /// in `files`), if an older release announced `config`, or on rejoining if no other member has changed it.
+    /// Returns whether the local settings take precedence over `config`. They can only on the creator, which alone has
+    /// the owner key in a file. There they do if an older release wrote `config`, as it derived that from the settings.
+    /// They also do on rejoining, as they may have changed meanwhile, unless another member made the latest change.
     pub(crate) fn leads(
         &self,
         config: &CacheConfig,
@@ -94,7 +95,7 @@ impl CacheConfigWriter {
         let cache = caches.find_shared(&id).ok_or(LogChangeError::NotInLog)?;
         let logged = self.view.cache(id).ok_or(LogChangeError::NotInLog)?;
         let prefers_local = self.leads(&logged, cache.settings.left.is_some())?;
-        // The creator runs an older release, which would ignore a change by anybody else.
+        // A missing history means that the creator runs an older release, which would ignore a change by anybody else.
         if !prefers_local && !logged.has_history() && self.is_creator_still_member(id) {
             return Err(LogChangeError::OldOwner);
         }
@@ -129,6 +130,7 @@ impl CacheConfigWriter {
         Ok(self.writer.append_for(&cache, vec![Record::Cache(signed)]))
     }
 
+    /// Only valid for a configuration without a history, which nobody but its creator has ever published.
     fn is_creator_still_member(&self, id: CacheId) -> bool {
         let creators = self.view.directory().config_authors(id);
         let members = self.view.members();
@@ -153,7 +155,8 @@ impl CacheConfigWriter {
             config.public_keys = current.iter().chain(old).cloned().collect();
             config.begin_history();
         }
-        // Replays local rotations, oldest first. Each gets its own version, because the history orders keys by version.
+        // Replays local rotations, oldest first: to each key that is new to `config`, and back to an old key that
+        // `config` still lists. Each gets its own version, because the history orders keys by version.
         for key in old.iter().chain(&current) {
             let is_current_only_here =
                 Some(key) == current.as_ref() && config.public_keys.first() != Some(key);
