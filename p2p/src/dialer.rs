@@ -68,7 +68,7 @@ const FAILURES_TEMPORARY: u32 = 5;
 const FAILURES_STRANGER: u32 = 3;
 /// Maximum jitter of the first dials after a change, so that nodes do not all dial at once.
 const JITTER_MAX: Duration = Duration::from_millis(250);
-/// Extra delay for one of two nodes that discover each other, so that only the other dials.
+/// Extra delay for the higher id of two nodes that discover each other, so that only the other dials.
 const TIE_BREAK_DELAY: Duration = Duration::from_millis(500);
 
 /// Burst size and interval for dialing unverified addresses.
@@ -127,6 +127,7 @@ pub struct Dialer {
     seed: u64,
     targets: BTreeMap<DialTarget, DialEntry>,
     list: Arc<MemberList>,
+    /// Tells which members this node needs a connection to: in a large cluster, the persistent and on-demand ones.
     selection: PeerSelection,
     /// The last time slot assigned to an unverified address.
     unverified_until: Option<Instant>,
@@ -141,7 +142,6 @@ struct DialEntry {
     state: DialState,
     /// Attempts in a row that failed.
     failures: u32,
-    /// Whether the last attempt was refused.
     refused: bool,
     /// When the last connection closed, unless the node is a CI job.
     lost: Option<Instant>,
@@ -478,7 +478,7 @@ impl Dialer {
             .filter(|(_, entry)| {
                 entry.origin > AddressSource::Ticket && matches!(entry.state, DialState::Waiting(_))
             })
-            // An unverified address only evicts targets that have failed, or that the member list can restore.
+            // An unverified address only evicts failed targets, or unneeded ones whose addresses the member list has.
             .filter(|(target, entry)| is_verified || entry.failures > 0 || is_unused(target))
             .max_by_key(|(target, entry)| (is_unused(target), entry.refused, entry.failures))
             .map(|(target, _)| target.clone());

@@ -65,7 +65,7 @@ pub const RETRY: Duration = Duration::from_millis(100);
 #[derive(Debug, Default)]
 pub struct ProviderScheduler {
     requesters: BTreeMap<NodeId, ServedPeer>,
-    /// The round-robin queue. Holds each peer with requests once.
+    /// The round-robin queue, with each peer that has requests once. It is unrelated to a peer's *turn* in a slot.
     turns: VecDeque<NodeId>,
     lookups: BTreeMap<ProviderTaskId, PendingLookup>,
     reads: BTreeMap<ProviderTaskId, PendingRead>,
@@ -402,7 +402,7 @@ impl ProviderScheduler {
         }
     }
 
-    /// Sends a chunk that has been read, and settles its flow control. If its request has ended, it is only refunded.
+    /// Sends a chunk that has been read. If its request has ended meanwhile, this only gives back the credit for it.
     fn on_read(&mut self, id: ProviderTaskId, outcome: ReadResult) {
         let Some(read) = self.reads.remove(&id) else {
             return;
@@ -437,7 +437,7 @@ impl ProviderScheduler {
                 chunk: Some(chunk),
             },
         };
-        // Credit was taken for the chunk's full frame. The peer returns it only for what arrives; the rest is refunded.
+        // Credit was taken for `read.len`, but the peer returns only the `len` that arrives, which is less for a delta.
         requester.refund(read.len.saturating_sub(len));
         requester.unsent += len.saturating_sub(read.len);
         requester.sent_in_turn += len;

@@ -131,7 +131,7 @@ impl Download {
             .send_if_modified(|state| !std::mem::replace(&mut state.is_available, true));
     }
 
-    /// Records whether a source is busy sending chunks, if only for another download, so a delay is no sign of failure.
+    /// Records whether a source is busy sending chunks, even of another NAR. Readers then do not give up over a delay.
     pub(crate) fn set_queued(&self, is_queued: bool) {
         self.state.send_if_modified(|state| {
             std::mem::replace(&mut state.is_queued, is_queued) != is_queued
@@ -195,7 +195,7 @@ impl Download {
         frame.transpose()
     }
 
-    /// Tells the transfer about a peer that downloads the same NAR, and so may have chunks of it.
+    /// Tells the transfer about a *requester*: a peer that downloads the same NAR, and so may have chunks of it.
     pub(crate) fn add_requester(&self, node: NodeId) {
         self.state
             .send_if_modified(|DownloadState { requesters, .. }| {

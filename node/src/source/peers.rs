@@ -31,8 +31,8 @@ pub(crate) struct PeerSource {
 }
 
 impl PeerSource {
-    /// Connects to a holder of any of a path's `versions` (records with different NARs). It gives up at the deadline if
-    /// the path has another source, or if a client has just waited in vain for its holders (`has_missed_holders`).
+    /// Connects to a holder of any of a path's `versions` (records with different NARs). It waits beyond the lookup's
+    /// deadline only if the path has no other source, and no client has just waited in vain for these holders.
     async fn reach_holder(&self, cache: &Cache, versions: &[PathRecord]) {
         let context = &self.finder.context;
         let holders: Vec<_> = versions

@@ -1,10 +1,8 @@
 //! Looks up caches, paths, holders, pins and grants in the *directory*, the indexes over the members' signed logs.
 //!
-//! A *dot* is a record's id, and a *row* is its index entry, in which nodes (`u32`) and caches (`u16`) are numbered. A
-//! *holder* stores a NAR, and a *grant* is a cache's key, encrypted for one member. A *keeper* is a member that writes
-//! the bucket, and a record is *durable* once its data is there. A *sealed* record is encrypted, for a private cache.
-//! A record is *published* if a writer of the cache wrote it and no valid removal names it. A *segment* is a numbered
-//! (`seq`) batch of records, a *pin* keeps a path from expiring, and the *cluster key* is the administrators' root key.
+//! A log consists of *segments*, numbered (`seq`) batches of records. A *dot* is a record's id, and a *row* is its
+//! index entry, in which nodes (`u32`) and caches (`u16`) are numbered. A path has at most one row per author.
+//! A record is *published*, or *live*, if a writer of the cache wrote it and no later record has validly removed it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,7 +18,7 @@ use crate::record::{CacheConfig, CacheRight, KeyGrant, NarTag, PathRecord, Recor
 use crate::signed::Signed;
 
 impl Directory {
-    /// The name of the cache, live or destroyed, from which `key` was removed.
+    /// The name of the cache, even a destroyed one, from which `key` was removed.
     pub fn cache_that_dropped_key(&self, key: &PublicKey) -> Option<&CacheName> {
         let mut configs = self.caches.subjects().filter_map(|id| self.cache(*id));
         let config = configs.find(|config| config.has_dropped_key(key))?;
@@ -147,7 +145,7 @@ impl Directory {
         of_cache.filter(move |row| Some(row.store_path_hash()) != after)
     }
 
-    /// The members that announced the complete NAR, in no particular order. Excludes revoked and departed members.
+    /// The members that announced that they store the complete NAR, in no order. Excludes revoked and departed ones.
     pub fn holders(&self, tag: NarTag) -> Vec<NodeId> {
         let all = std::iter::once(&self.holders).chain(self.sealed_holders.values());
         let named: BTreeSet<u32> = all.flat_map(|holders| holders.get(tag)).collect();
@@ -155,7 +153,7 @@ impl Directory {
         nodes.filter(|node| self.is_current(*node)).collect()
     }
 
-    /// The NARs that `node` announced in unsealed records, ascending. Scans all NARs.
+    /// The NARs that `node` announced openly, not *sealed* (encrypted for a private cache), ascending. Scans all NARs.
     pub fn stored_by(&self, node: NodeId) -> Vec<NarTag> {
         let number = self.nodes.number(&node);
         number.map_or(Vec::new(), |number| self.holders.stored_by(number))
@@ -180,7 +178,7 @@ impl Directory {
         live.map(|row| self.dot(row.author, row.position)).collect()
     }
 
-    /// Whether a keeper declared the record's data to be in the bucket.
+    /// Whether a *keeper*, a member that may write the S3 bucket, declared the record's data to be in it.
     pub fn is_durable(&self, dot: RecordId) -> bool {
         let location = self.locate(&dot);
         location.is_some_and(|(author, position)| self.is_durable_at(author, position))
@@ -230,7 +228,7 @@ impl Directory {
         Some(u64::from(row.position.seq))
     }
 
-    /// The valid pins of a cache, sorted by dot.
+    /// The valid *pins* of a cache, names that keep a path from expiring, sorted by dot.
     pub fn pins(&self, cache: CacheId) -> Vec<PinView<'_>> {
         self.valid_pins(cache, self.pin_keys(cache, "").map(|(_, key)| key))
     }
@@ -243,7 +241,7 @@ impl Directory {
         self.valid_pins(cache, named.map(|(_, key)| key))
     }
 
-    /// The pins of a cache in the order of their names, from `first` on.
+    /// The name, author and log position of each pin of a cache, in the order of their names, from `first` on.
     fn pin_keys(
         &self,
         cache: CacheId,
@@ -275,7 +273,8 @@ impl Directory {
         views
     }
 
-    /// Grants of a right to `node` that the cache's owner signed, highest epoch first.
+    /// The grants to `node` that the cache's owner signed, highest epoch first. A *grant* is the key for a right to a
+    /// cache, encrypted for one member. The *epoch* numbers the successive read keys of a private cache.
     pub fn grants(
         &self,
         cache: CacheId,
@@ -286,15 +285,14 @@ impl Directory {
         found.map(|(grant, _)| grant).collect()
     }
 
-    /// The *escrows* of a cache: grants of its owner key to the cluster key, so that administrators can recover it.
-    /// Each comes with the last *epoch* (generation of the read key) that it makes readable, highest first.
+    /// The *escrows* of a cache: grants of its owner key to the cluster key, which all administrators have, so that
+    /// they can recover it. Each comes with the last epoch that it makes readable, highest first.
     pub fn escrows(&self, cache: CacheId) -> Vec<(RecordId, u32)> {
         let found = self.signed_grants((cache, self.genesis.cluster_key, CacheRight::Own));
         let escrows = found.map(|(grant, dot)| (*dot, grant.value().epoch));
         escrows.collect()
     }
 
-    /// Grants that the cache's owner signed, highest epoch first.
     fn signed_grants(
         &self,
         subject: (CacheId, NodeId, CacheRight),
@@ -339,7 +337,7 @@ impl Directory {
         log: &L,
         dot: RecordId,
     ) -> Result<RecordLiveness, LogError> {
-        // A record never counts if it lies past the point where a revocation ends its log.
+        // Revoking a member can *cut* its log: the segments after `last` never count.
         if self.cut(dot.node).is_some_and(|last| last < dot.seq) {
             return Ok(RecordLiveness::Dead);
         }
@@ -373,6 +371,7 @@ impl Directory {
         let Some((number, config)) = self.live_cache(path.cache) else {
             return Ok(RecordLiveness::Dead);
         };
+        // Without the author's certificate, which may still arrive, it is unknown whether it may write the cache.
         if self.member(dot.node).is_none() && !self.is_revoked(dot.node) {
             return Ok(RecordLiveness::Unknown);
         }
@@ -416,7 +415,7 @@ impl Directory {
     }
 
     /// Among `rows`, the record with the lowest dot that passes `accepts` and the checks of [`Directory::path`]. It
-    /// skips *stale* records: no removal names them, but they repeat a removed push, or their path is banned as bad.
+    /// skips *stale* records: no removal names them, but they only repeat a removed push, or their path is quarantined.
     pub(super) fn first_trusted_record<L: LogStore>(
         &self,
         log: &L,

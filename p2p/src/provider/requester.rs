@@ -100,7 +100,7 @@ impl ServedPeer {
         !self.responses.is_empty()
     }
 
-    /// Queues a reply. A manifest goes before chunks, as the peer cannot plan its download without it.
+    /// Queues a reply at the end. A bare manifest overtakes chunks, as the peer cannot plan its download without it.
     pub(super) fn enqueue(&mut self, response: PendingResponse) {
         let has_chunks = !response.ranges.is_empty();
         let queued = self.responses.iter();
@@ -174,7 +174,6 @@ impl ServedPeer {
 }
 
 impl PendingResponse {
-    /// Whether something is left to read or send.
     fn has_more(&self) -> bool {
         self.manifest_sent < self.manifest.len() || !self.ranges.is_empty()
     }

@@ -103,7 +103,7 @@ impl CopyCounter<'_> {
         self.copies_within(directory, version, RECONFIRM_AFTER)
     }
 
-    /// Members of older releases log no promises, so they are queried. A connected one's reply counts for `age_max`.
+    /// Also counts the copies in `older`. The reply of a connected member counts only until it is `age_max` old.
     fn copies_within(
         &self,
         directory: &Directory,
@@ -192,8 +192,8 @@ impl PromiseLedger {
         members.rival(&self.context.view.directory(), version.hash, version.nar)
     }
 
-    /// Returns whether this node has promised a stored path, or may have its last copy. The replies of older members
-    /// count for longer here than in `CopyCounter::copies`, so that they are renewed before they expire.
+    /// Returns whether this node has promised a stored path, or may have its last copy. The replies in `older` count
+    /// longer here than in `CopyCounter::copies`, which prompts a new query, so eviction sees no gap between replies.
     pub(crate) fn must_keep(&self, cache: CacheId, row: &PathRow) -> bool {
         if self.has_promised(cache, row) {
             return true;
@@ -205,7 +205,8 @@ impl PromiseLedger {
         counter.members.must_keep(&directory, &copies)
     }
 
-    /// Builds the promise to log with the announcement of paths. Paths that await their announcement are kept anyway.
+    /// Builds the promise to log together with the announcement of paths pushed here. It needs no entry in `unlogged`,
+    /// because paths that await their announcement are kept anyway.
     pub(crate) fn own_paths_promise(
         &self,
         cache: CacheId,
@@ -279,8 +280,8 @@ impl PromiseLedger {
         self.withdraw_deleted(cache, &[replaced])
     }
 
-    /// Marks promised paths as being handed over, so that this node confirms none of them to another member. Returns
-    /// only the paths that were not marked yet, because the end of one handover must not clear the mark of another.
+    /// Marks promised paths as being handed over. `promise` then refuses them, so two nodes cannot each rely on the
+    /// other. Returns only the newly marked paths, because the end of one handover must not clear the mark of another.
     pub(crate) fn begin_handover(
         &self,
         cache: CacheId,
@@ -321,8 +322,8 @@ impl PromiseLedger {
                 continue;
             };
             handover.record_reply(*successor);
-            // The successor's promise must still count, which it does not after a long absence. The first argument says
-            // whether this node pushed the path. It is false because only the promise binds this node here.
+            // The promise stays if the handover was cancelled, found no successor, or found one that has been absent
+            // too long to count. `false` ignores whether this node pushed the path, as only the promise is at stake.
             if !handover.must_keep(false, |node| members.is_counted(node))
                 && unlogged.withdraw(cache.id, version.tag())
             {

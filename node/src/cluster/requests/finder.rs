@@ -5,8 +5,8 @@
 //! Concurrent callers share one query per path, and their queries share one request per peer. At the deadline the
 //! caller gets a miss, but the query continues so that a retry sees its result.
 //!
-//! Distant peers send a [*notice*](PushWatchRegistry) when paths are pushed to them. One without a recent notice is
-//! *quiet*: the directory should have all its paths, so a miss is reported without waiting for its reply.
+//! A peer has paths that the directory lacks only just after a push, and a distant peer then sends a
+//! [*notice*](PushWatchRegistry). Without a recent one it is *quiet*, and a miss does not wait for its slow reply.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::pin::pin;
@@ -56,10 +56,10 @@ pub(crate) struct FinderState {
     results: VecDeque<CachedPeerRecord>,
     /// Local removals that the directory may not reflect yet.
     removed: BTreeMap<PathKey, Instant>,
-    /// When a connected peer failed to deliver a NAR to a client. Its entries go once it returns a path to any query.
+    /// When a connected peer failed to deliver a NAR to a client. Any valid reply from that peer clears its entries.
     undelivered: BTreeMap<(NodeId, NarHash), Instant>,
-    /// The offline holders for which a client has waited in vain, and when. This uses the wall clock, which also counts
-    /// the time that this machine sleeps, after which they may be reachable.
+    /// The offline holders for which a client has waited in vain, and when (Unix time). Unlike `Instant`, that advances
+    /// while this machine sleeps, so the entries have expired when it wakes up and the holders may be back.
     missed_holders: BTreeMap<NodeId, u64>,
 }
 
@@ -101,6 +101,7 @@ impl PathFinder {
         if let Some(record) = known.find(|record| self.is_offered(&record.info.nar_hash)) {
             return Some(record);
         }
+        // No peer offers any version, but this node may be able to serve the preferred one itself.
         if let Some(record) = announced.into_iter().next()
             && self.has_local_nar(&record).await
         {
@@ -248,7 +249,8 @@ impl PathFinder {
     }
 
     /// Records that a client received nothing from a NAR's holders. To keep further clients from waiting too, these
-    /// holders are skipped for a while: for this NAR, and for all NARs if their link has stalled.
+    /// holders are skipped for a while: for this NAR, and for all NARs if their link has stalled. If none of them is
+    /// connected, they go into `missed_holders` instead.
     pub(crate) fn mark_holders_unresponsive(&self, nar: &NarHash) {
         let holders = self.holders(nar);
         if holders.is_empty() {
@@ -473,7 +475,7 @@ impl QuerySender {
         awaited
     }
 
-    /// Returns whether a peer keeps replying late. After a notice it is awaited anyway, if it can meet the deadline.
+    /// Returns whether a peer keeps replying late. One that has just sent a notice is exempt, if it can reply in time.
     fn is_too_late(&self, node: NodeId) -> bool {
         self.context.network.link(node).is_always_late() && !self.notices.should_await(node)
     }
@@ -499,7 +501,8 @@ impl QuerySender {
     }
 }
 
-/// Assigns to each query the nearest peers that can send NARs (`supports_bulk`) and may learn of its path. It blocks.
+/// Picks for each query the nearest peers that can send NARs (`supports_bulk`) and have the right to read its path
+/// (`audience`), since the query itself would reveal a private path. It blocks.
 fn assign_peers(context: &ClusterContext, mut batch: Vec<PathQuery>) -> Vec<PathQuery> {
     let mut peers = context.network.peers();
     peers.retain(|peer| peer.supports_bulk);

@@ -1,10 +1,11 @@
 //! Signs a cache's existing paths after this node receives a new key.
 //!
-//! Each member announces paths as *records* in its replicated *log*; the *directory* (`view`) indexes all logs. A scan
-//! first signs the stored paths, and then the directory's with *notes*: records that carry only signatures. An *owner*,
-//! which controls the cache, does so for all paths, and any other member for those that it has announced. Until then, a
-//! path signed only with a *retired* key, one that the cluster no longer accepts, is untrusted. That can happen during
-//! a network partition. This node's *former* keys (`held_keys`) are those with which it signed before.
+//! A scan first signs the paths in this node's store. Then it signs the *records* by which members announce paths in
+//! their replicated logs (read through `view`), by logging *notes*: records that carry only signatures. An owner of the
+//! cache writes notes for all paths, and any other member for those that it has announced.
+//!
+//! This node's *former* keys (`held_keys`) are those with which it signed before. It may have gone on using one that
+//! the cluster had already *retired*, as during a network partition. Nobody trusts those paths until they are resigned.
 //!
 //! `settings.signing` marks the pending work, so it resumes after a restart. Without that marker, no paths are read.
 
@@ -65,14 +66,13 @@ impl Worker for PathResigner {
         "resigner"
     }
 
-    /// Scans one page of each cache.
     async fn step(&mut self) -> Result<Duration, LogChangeError> {
         let mut scans = std::mem::take(&mut self.scans);
         let Some(cluster) = self.jobs.cluster.get() else {
             return Ok(until_next_idle_poll());
         };
         let mut pause = until_next_second();
-        // This node's log is needed to identify the paths pushed here.
+        // This node's log identifies the paths pushed here, and is known to be complete only once it is writable.
         if !cluster.context.view.is_writable() {
             return Ok(pause);
         }
@@ -151,7 +151,7 @@ pub(crate) fn sign_page(
         if is_signed(cache, &row.info) {
             due.push(hash);
         } else if is_by(&former, cache, &row.info) {
-            // The stored path may have other contents than the record of this node's push, and then it is not signed.
+            // Others had that key too, so the path counts as pushed here only if it matches this node's own record.
             let store_dir = &cache.settings.store_dir;
             match cluster.context.view.own_record(cache.id, &hash) {
                 Some(record)
@@ -168,6 +168,7 @@ pub(crate) fn sign_page(
             }
         }
     }
+    // `change_page` reads the paths and the cache's keys again. They may have changed, so the checks are repeated.
     let sign_eligible = |cache: &Cache, info: &mut PathInfo| {
         if own.contains(info) {
             *info = without_signatures(cache, info, former.keys());

@@ -23,7 +23,7 @@ use crate::sys::task::spawn;
 
 /// Handles events until the channels close. Read-only queries have their own queue, so that they can overtake others.
 pub(crate) async fn react(services: Arc<Services>, cluster: Arc<Cluster>, queues: ReactorQueues) {
-    // The saved list of private paths is updated first: after an upgrade or a crash, it may be behind the logs.
+    // The saved list of paths that must stay private comes first: after an upgrade or a crash, it may lag the logs.
     run_step(&cluster, ApplyStep::PrivateHistory).await;
     let reads = handle_queue(Arc::clone(&services), Arc::clone(&cluster), queues.reads);
     tokio::join!(reads, handle_queue(services, cluster, queues.in_order));
@@ -89,8 +89,8 @@ async fn run_step(cluster: &Cluster, step: ApplyStep) {
     cluster.parts.applier.blocking(follow).await;
 }
 
-/// Writes the records that had to wait after the start, while peers might have had a newer part of this node's log,
-/// with which they would conflict. `introduce` writes this node's certificate and heartbeat.
+/// After its start, a node writes nothing until it is sure that no peer has a newer part of its log, which it would
+/// contradict. This writes the records that have waited for that. `introduce` writes its certificate and heartbeat.
 fn write_due_records(services: &Services, parts: &LogWritingComponents) {
     let records = &parts.member_records;
     records.introduce();

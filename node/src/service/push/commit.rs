@@ -63,6 +63,7 @@ impl PushCommitter {
             if result.is_ok() && self.is_quarantined_since_plan(&quarantines, &path.info)? {
                 result = rejected("it was quarantined during this push".to_owned());
             }
+            // An empty list makes the client commit the path again, once it has completed the reference.
             if result.is_ok() && !path.info.references.is_disjoint(&incomplete) {
                 let missing = Vec::new();
                 result = Err(CommitOutcome::MissingChunks { missing });
@@ -99,8 +100,8 @@ impl PushCommitter {
         Ok((checked, publication))
     }
 
-    /// Whether the path was quarantined (removed as bad) later than the plan told the client, or without telling it.
-    /// A push brings a quarantined path back only if the client knew of that quarantine.
+    /// Whether the path has a newer quarantine (a removal as bad) than the one, if any, that the plan reported to the
+    /// client. A push brings a quarantined path back only if the client knew of that quarantine.
     fn is_quarantined_since_plan(
         &self,
         check: &QuarantineCheck<'_>,
@@ -161,7 +162,7 @@ impl PushCommitter {
         CommitResult { path, outcome }
     }
 
-    /// Assembles the NAR from the `path.listed` chunk ids sent earlier, then `chunks`. A full disk only rejects it.
+    /// Assembles the NAR from `path.listed` chunk ids sent earlier, then `chunks`. A full disk fails only this path.
     fn check_path(&self, path: &CommitPath, chunks: &[ChunkId]) -> Result<AssemblyResult, Failure> {
         let session = &self.session;
         let hash = path.info.path.hash();
@@ -179,7 +180,8 @@ impl PushCommitter {
         }
         all.extend_from_slice(chunks);
         if must_prove(&self.caller) {
-            // A chunk that was neither uploaded nor proven earlier counts as missing, to hide whether it is stored.
+            // `path.proof` is checked too late to hide which chunks are stored. So each chunk counts as missing unless
+            // the client has uploaded it, or proven it on its own when it asked which chunks to send.
             let unproven = (0..).zip(&all).filter(|(_, id)| !session.has_proven(id));
             let missing: Vec<u32> = unproven.map(|(at, _)| at).collect();
             if !missing.is_empty() {

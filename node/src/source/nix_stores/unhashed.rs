@@ -1,8 +1,9 @@
-//! Tracks the members that have sent pieces (512 KiB parts) of a NAR without hashing their copy of it first.
+//! Tracks the members that have sent pieces (512 KiB parts) of a NAR from their Nix stores without hashing it first.
 //!
-//! A member may check only the size of its copy (`CheckLevel::Size`), which saves time, but may send a damaged copy.
-//! This node hashes the NAR, and until then withholds all of it or its end from clients. The senders must hash their
-//! copies after all if the NAR is wrong, or is *overdue*: so slow that Nix might time out unless it gets some bytes.
+//! To save time, a member may check only the size of its copy (`CheckLevel::Size`), and so may send a damaged one. This
+//! node hashes the complete NAR, and until then withholds all of it or its end from clients. The senders must hash
+//! their copies after all if the NAR turns out wrong, or is *overdue*: withheld entirely for so long that Nix might
+//! time out. Once they have confirmed their copies, the caller can risk passing bytes on to Nix.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -54,8 +55,8 @@ impl UnverifiedPieceSenders {
         self.withheld == WithheldBytes::Everything && self.started_at.elapsed() >= WITHHOLD_MAX
     }
 
-    /// Returns the check to request. A member that may have sent a wrong NAR before must hash every path, so that it
-    /// can be banned for the next one, which accidental damage then cannot explain.
+    /// Returns the check to request. A *suspect*, a member that helped to send a wrong NAR, must always hash. If it
+    /// then sends wrong bytes again, accidental damage cannot be the cause, and it can be banned.
     pub(super) fn check_for(&self, member: &MemberStore) -> CheckLevel {
         if self.is_overdue() || member.suspected_nar().is_some() {
             CheckLevel::Hash
@@ -64,7 +65,8 @@ impl UnverifiedPieceSenders {
         }
     }
 
-    /// Returns whether an unhashed piece may be used. If a size check is no longer enough, its sender must hash first.
+    /// Returns whether an unhashed piece may be used, and records its sender. If a size check has ceased to be enough
+    /// since the piece was requested, the sender must instead hash its copy now and find it intact.
     pub(super) async fn admit(&self, member: &Arc<MemberStore>) -> bool {
         {
             let mut senders = self.senders.lock();
