@@ -247,7 +247,7 @@ pub(crate) fn issue(
     sign(identity, &claims)
 }
 
-/// Derives a token that may only pull from `token`'s caches. If the result was revoked, pass the next `serial`.
+/// Derives a token that may only pull from `token`'s caches. `serial` starts at 0; raise it if the result was revoked.
 pub(crate) fn derive_pull_only(
     identity: &Identity,
     token: &AuthToken,
@@ -412,7 +412,6 @@ pub(crate) enum TokenError {
 pub(crate) enum TokenKeyError {
     #[error("neither PEM nor base64")]
     Base64,
-    /// PEM, but not an RSA key.
     #[error("not an RSA key")]
     Rsa,
     /// A secret that could be guessed.

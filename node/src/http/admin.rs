@@ -3,7 +3,7 @@
 //! [right](has_right) on the cache concerned. This is checked before routing. A *guest*, a local user who connects to
 //! the guest socket without a token, may use a few routes too.
 //!
-//! Handlers that read the store first call `store_downloads`, so that they see the NARs that were only just served.
+//! A NAR that was just fetched may still be in a temporary file, so handlers call `store_downloads` to see it stored.
 
 use std::sync::Arc;
 
@@ -139,6 +139,7 @@ fn check_caller(
         "/caches" | "/tokens/pull-only" => Some(has_token()),
         _ => has_right(server, caller, method, path),
     };
+    // All else is for the admin. A valid token is told so if no right could allow the request (`None`).
     match is_allowed {
         Some(true) => Ok(()),
         None if has_token() => Err(Failure::new(ErrorKind::Forbidden, ONLY_ADMIN)),
@@ -173,13 +174,13 @@ fn check_settings(rights: &Rights, caller: &Caller, patch: &CachePatch) -> Resul
     if patch.quota.is_some() || patch.shared.is_some() {
         return Err(Failure::new(ErrorKind::Forbidden, ONLY_ADMIN));
     }
-    let retention = CachePatch {
+    let retention_part = CachePatch {
         retention_period: patch.retention_period,
         keep_references: patch.keep_references,
         ..CachePatch::default()
     };
-    let is_refused = (retention != CachePatch::default() && !rights.configure_retention)
-        || (*patch != retention && !rights.configure);
+    let is_refused = (retention_part != CachePatch::default() && !rights.configure_retention)
+        || (*patch != retention_part && !rights.configure);
     if is_refused {
         let message = "the token does not allow changing this setting";
         return Err(Failure::new(ErrorKind::Forbidden, message));
@@ -371,7 +372,7 @@ async fn remove(
     let cluster = server.services.cluster.get();
     let removal = blocking(move || remove_paths(&server.services, &caller, &cache, &request));
     let mut reply = removal.await?;
-    // If paths were removed, or quarantined (barred from automatic pushes), report whether no member knows yet.
+    // If paths were removed, or absent ones barred from automatic pushes, `unheard` says that no peer knows of it yet.
     if let Some(cluster) = cluster
         && reply.shared
         && !is_dry_run

@@ -38,7 +38,7 @@ pub(crate) mod running;
 pub(crate) mod sides;
 mod splice;
 
-/// Decides for the resolver whether a path of the cluster can race, and against which public cache or upstream.
+/// Decides whether the members that have a requested path can race, and against which public cache or upstream.
 pub(crate) struct RaceSourceFinder {
     finder: Arc<PathFinder>,
     upstreams: Arc<UpstreamSource>,
@@ -238,5 +238,5 @@ fn is_in_cluster(path: &RemotePath) -> bool {
 
 /// This is the default of Nix's `narinfo-cache-positive-ttl`.
 const SERVED_FOR: Duration = Duration::from_secs(30 * 24 * 3600);
-/// Beyond this number the oldest narinfos are forgotten, and their NARs need a holder again.
+/// Each entry of `served` weighs 1. Beyond this number the oldest are forgotten, and their NARs need a holder again.
 const SERVED_MAX: usize = 16 << 10;

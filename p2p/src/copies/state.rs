@@ -1,9 +1,8 @@
 //! Gathers the inputs of [`plan`](crate::copies::plan()), which decides what a node does about its copy of a path.
 //!
-//! The *directory* is the state derived from the *records* in all members' *logs*, which travel in *segments*.
-//! A *dot* is a [`RecordId`]: the position of a record in its author's log. A *version* is a path with one particular
-//! NAR. A *rival* is a version that wins over the stored one. A *promise* is a member's record that it keeps a version.
-//! A *pin* protects a closure from expiry. *Attachments* are the build log and the realisations of a path.
+//! Each member writes *records* to its log, and the *directory* is the state that follows from all logs. A *dot* is a
+//! record's position in its log. A *version* is a path with one particular NAR. Of several versions one wins, and is
+//! the *rival* of the others. A *promise* is a record in which a member undertakes to keep a version.
 
 use attic_store::pusher::PathPushRecord;
 use attic_store::{PathInfo, StorePathHash};
@@ -23,7 +22,7 @@ pub struct PathPlanInputs {
     pub is_cache_known: bool,
     /// Whether this node may write that cache.
     pub may_write: bool,
-    /// How complete the directory is.
+    /// Whether the directory may still lack records that other members have.
     pub sync_state: LogSyncState,
     /// Why the path is planned now.
     pub trigger: PlanTrigger,
@@ -35,7 +34,7 @@ pub struct PathPlanInputs {
     pub stored: Option<StoredPath>,
     /// The announced versions that need another copy.
     pub shortfalls: Vec<ShortfallReasons>,
-    /// Whether this node stores a build log or a realisation of the path.
+    /// Whether this node stores an *attachment* of the path: its build log or a realisation.
     pub has_attachments: bool,
     /// The announced attachments that this node does not store.
     pub missing_attachments: Vec<Attachment>,
@@ -44,15 +43,15 @@ pub struct PathPlanInputs {
 /// Why a path is planned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PlanTrigger {
-    /// The path may differ from its records.
+    /// The path or its records have just changed, so the two may differ.
     Change,
-    /// The path is due in the node's queue of changed and waiting paths.
+    /// Work on the path was left for later, and its turn in the node's queue of such work has come.
     Queue,
-    /// A sweep has found too few copies of the path.
+    /// A *sweep* (a scan of all paths) has found too few copies of the path.
     Sweep,
-    /// This node has just found no capacity for the rival.
+    /// This node has just tried to fetch the rival, and has no room for it.
     NoCapacity,
-    /// This node has joined again.
+    /// This node had left the cluster, and has joined it again.
     Rejoin,
 }
 
@@ -98,7 +97,7 @@ pub enum PathMismatch {
     Removed,
     /// A member has let it expire.
     Expired {
-        /// Whether this node knows of a pin, or of a use within the retention period.
+        /// Whether this node knows of a *pin* (which protects a closure), or of a use within the retention period.
         is_needed: bool,
     },
     /// No log mentions it.
@@ -107,7 +106,7 @@ pub enum PathMismatch {
         is_used: bool,
         /// Whether a pin needs it.
         is_pinned: bool,
-        /// Whether the cluster may have removed it and forgotten that, while this node was away.
+        /// Whether this node was away for so long that a record of the path's removal may have left the logs again.
         is_doubtful: bool,
     },
     /// No log mentions it, and this node has just joined again after less than a year.
@@ -148,7 +147,7 @@ pub enum RejoinedPathOrigin {
 /// How complete a node's directory is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LogSyncState {
-    /// Segments are arriving, and the next may overrule the last.
+    /// Records are still arriving, and the next may overrule the last.
     CatchingUp,
     /// The node has not compared its logs with another member's since its start.
     Unconfirmed,
@@ -159,7 +158,7 @@ pub enum LogSyncState {
 /// How available the winning version of a path is, as seen by a node that stores another version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WinningVersionAvailability {
-    /// Whether the bucket or any member has it, even one that is offline.
+    /// Whether the cluster's S3 bucket or any member has it, even one that is offline.
     pub is_kept: bool,
     /// Whether it can be fetched now.
     pub is_in_reach: bool,
@@ -167,7 +166,7 @@ pub struct WinningVersionAvailability {
     pub has_enough_copies: bool,
 }
 
-/// How thoroughly a sweep (a scan of all paths), or the plan of one path, compares the node with the directory.
+/// How thoroughly a sweep, or the plan of one path, compares the node with the directory. Each depth adds to the last.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum SweepDepth {
     /// Compare only the number of copies, which the directory has in memory.
@@ -179,9 +178,7 @@ pub enum SweepDepth {
 }
 
 impl CacheMembers {
-    /// Returns the directory's status for a path that this node stores in this cache, or `None` if the two agree.
-    ///
-    /// **Errors**: a log cannot be read.
+    /// Returns the directory's status for a stored path, or `None` if the two agree. Fails if a log cannot be read.
     pub fn compare(
         &self,
         directory: &Directory,
@@ -202,10 +199,11 @@ impl CacheMembers {
         }
     }
 
-    /// Returns whether a sweep has to plan a stored path.
+    /// Returns whether a sweep has to plan a stored path. One that agrees with the directory needs that only if this
+    /// node has promised it but does not want it, and so should hand it over.
     ///
-    /// Only a sweep of depth `Records` reports a fetched copy that no log mentions. Until then, the copy may
-    /// come from a peer's reply whose record has not arrived yet.
+    /// A copy that is neither promised nor in any log may have been fetched just now, ahead of its record. Only the
+    /// most thorough sweep (`Records`) reports such a copy.
     pub fn needs_planning(
         &self,
         directory: &Directory,
@@ -226,8 +224,9 @@ impl CacheMembers {
     /// Returns whether this node keeps only its own pushes, and has this path only because it signed and announced it
     /// for a pusher without the cache's key.
     ///
-    /// A record names only the first two pushers, so this node may have pushed the path as a third. That is assumed if
-    /// those two announced the path themselves, since this node then had no reason to sign for them.
+    /// The evidence is a record of a push that this node has written, but that lists only others as pushers. With one
+    /// pusher, that is proof. But a record lists at most two, so with two this node may have pushed the path as a
+    /// third. That is assumed if both announced the path themselves, since it then had no reason to sign for them.
     pub fn is_unwanted(
         &self,
         directory: &Directory,
@@ -262,7 +261,7 @@ impl CacheMembers {
             && others().any(|node| may_take(node) && (!self.may_write || self.may_both_write(node)))
     }
 
-    /// Returns the availability of the rival `nar`. *Legacy* members cannot promise, so their announced copies count.
+    /// Returns the rival's availability. Older (*legacy*) releases cannot promise, so their announced copies count.
     pub fn rival(
         &self,
         directory: &Directory,

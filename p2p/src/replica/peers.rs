@@ -20,14 +20,14 @@ pub(super) struct SyncScheduler {
     pub(super) peers: BTreeMap<NodeId, PeerSpeed>,
     /// Peers with logs that another session is fetching. They are synced when that session ends or proves slow.
     pub(super) standby: BTreeSet<NodeId>,
-    /// Peers to sync with soon, and whether each may start a sync in return.
+    /// Peers to sync with soon. The value is `true` if the peer is invited to start a sync in return.
     due: BTreeMap<NodeId, bool>,
     /// Scheduled syncs, after a failed request or when this node has new segments.
     retries: BTreeMap<NodeId, UnixMillis>,
-    /// For each peer that has missed gossip, the earliest time at which another miss may cause a sync.
+    /// A rate limit for each peer to which gossip could not be sent: the earliest time of the next sync for that cause.
     unsent: BTreeMap<NodeId, UnixMillis>,
     pub(super) sessions: BTreeMap<NodeId, SyncSession>,
-    /// The id of the last request sent to any peer. It is incremented before each request.
+    /// The counter for request ids. It is incremented before each request, so it has the id of the last one.
     pub(super) next_id: u64,
     /// When the next round is due; `None` before the first event.
     next_round: Option<UnixMillis>,
@@ -59,7 +59,7 @@ pub(super) struct SyncSession {
     /// The logs for which [`SyncStep::Awaited`] was tried, so that each is tried only once.
     pub(super) awaited: BTreeSet<NodeId>,
     pub(super) has_received: bool,
-    /// Whether segments may still be missing when the session has ended.
+    /// Whether segments may still be missing at the end, for example because a log was left to another session.
     pub(super) is_partial: bool,
 }
 
@@ -191,8 +191,8 @@ impl SyncScheduler {
         }
     }
 
-    /// Schedules a retry. The request may have been lost when a duplicate connection closed, and
-    /// waiting for the next round could leave this node a minute behind.
+    /// Schedules a retry. The request may have been lost when a duplicate connection closed, and waiting for the next
+    /// round could leave this node a minute behind. A `Hello` is too small for its failure to indicate a slow link.
     pub(super) fn on_request_failed(&mut self, now: UnixMillis, session: &SyncSession) {
         if let Some(speed) = self.peers.get_mut(&session.peer) {
             if session.step != SyncStep::Hello {
@@ -200,11 +200,12 @@ impl SyncScheduler {
             }
             self.retries.insert(session.peer, now.plus(RETRY_AFTER));
         }
-        // The next round comes sooner. Its random choice favours neither the silent peer nor the lowest id.
+        // Another peer should be tried soon too. The next round is brought forward for that, as it picks one at random.
         self.next_round = self.next_round.map(|at| at.min(now.plus(AFTER_FAILURE)));
     }
 
-    /// Syncs with all peers soon, for segments that gossip may not deliver: the first after a start, or the bucket's.
+    /// Syncs with all peers soon, so that they sync back and fetch the segments that gossip may not deliver: the first
+    /// that this node writes after its start, and those that it has read from the bucket.
     pub(super) fn sync_with_all(&mut self, now: UnixMillis) {
         let soon = now.plus(RETRY_AFTER);
         let peers = self.peers.keys().map(|peer| (*peer, soon));
@@ -229,7 +230,8 @@ impl SyncScheduler {
         }
     }
 
-    /// Schedules a sync that does not invite the peer to sync in return, so that two nodes do not alternate for ever.
+    /// Schedules a one-way sync, which does not invite the peer to sync in return. It answers a peer's invitation, so
+    /// that two nodes do not alternate for ever. It also resumes a peer on standby, which was compared already.
     pub(super) fn sync_back(&mut self, node: NodeId) {
         if self.peers.contains_key(&node) && !self.sessions.contains_key(&node) {
             self.due.entry(node).or_insert(false);
@@ -260,7 +262,7 @@ impl SyncScheduler {
         self.peers.get(&peer).copied().unwrap_or_default()
     }
 
-    /// Lets a peer on standby take over from `slow`, if it may be twice as fast. Returns whether it does.
+    /// Lets a peer on standby take over from `slow`, if it is twice as fast or unmeasured. Returns whether it does.
     pub(super) fn yield_to_faster(&mut self, slow: NodeId) -> bool {
         let Some(other) = self.fastest_on_standby() else {
             return false;
@@ -291,11 +293,11 @@ impl SyncScheduler {
             self.due.entry(*peer).or_insert(true);
         }
         self.retries.retain(|_, at| *at > now);
-        let due = self.next_round.is_some_and(|at| at <= now);
-        if due && let Some(peer) = self.random_peer() {
+        let is_round_due = self.next_round.is_some_and(|at| at <= now);
+        if is_round_due && let Some(peer) = self.random_peer() {
             self.due.entry(peer).or_insert(true);
         }
-        if due || self.next_round.is_none() {
+        if is_round_due || self.next_round.is_none() {
             let half = ROUND.as_millis() as u64 / 2;
             let wait = half + self.random() % (2 * half + 1);
             self.next_round = Some(now.plus(Duration::from_millis(wait)));

@@ -23,6 +23,7 @@ use crate::store::append::RecordAppender;
 use crate::store::inner::StoreInner;
 use crate::store::progress::CollectionProgress;
 
+/// `len` is the file's length. Unlike `dead_bytes`, `garbage` also counts the bytes that belong to no listed record.
 struct PackUsage {
     pack: PackId,
     len: u64,
@@ -59,9 +60,9 @@ impl CollectReport {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ChunkLivenessRule {
-    /// It is live if its chunk is in use. This is cheap, but counts duplicates as live.
+    /// A stored copy of a chunk is live if the chunk is in use. This is cheap, but counts duplicates as live.
     Chunk,
-    /// It is live if its chunk is in use, and lookups find no intact copy elsewhere.
+    /// A stored copy is live if the chunk is in use, and lookups find no intact copy elsewhere.
     Copy,
 }
 
@@ -120,7 +121,7 @@ impl StoreInner {
         outcome
     }
 
-    /// Whether a damaged chunk or manifest is in use and has no other copy. `is_live` ignores the 0 for these records.
+    /// Whether a damaged chunk or manifest is in use and has no other copy. The 0 is a dummy: it matters only for rows.
     pub(crate) fn is_needed(
         &self,
         pack: &PackFile,
@@ -160,7 +161,7 @@ impl StoreInner {
         if condemned.is_empty() {
             return Ok(());
         }
-        // This scan is authoritative: condemned packs can gain no new users.
+        // Data may have come into use since the victims were chosen. Now that they are condemned, no more can.
         let live = self.live_chunks(&BTreeSet::new())?;
         let mut out = RecordAppender::new(self);
         let victims = victims
@@ -285,8 +286,8 @@ impl StoreInner {
         Ok(usage)
     }
 
-    /// Whether a record must be kept. A removal row is needed only while another pack may have an older row that it
-    /// cancels; `oldest_elsewhere` is the lowest row number in those packs.
+    /// Whether a record must be kept. The index can be rebuilt from the rows, so a row that removes something is needed
+    /// while another pack may have the older row that added it. `oldest_elsewhere` is the lowest row number there.
     fn is_live(
         &self,
         pack: &PackFile,
@@ -414,10 +415,10 @@ impl StoreInner {
 
     /// The lowest row number in any other pack. If a pack's range is unknown it is 0, which keeps all removal rows.
     fn oldest_seq_outside(&self, pack: PackId) -> Result<u64> {
-        let mut known = self.packs.open_seqs();
-        known.extend(self.index()?.applied()?);
+        let mut row_ranges = self.packs.open_seqs();
+        row_ranges.extend(self.index()?.applied()?);
         let others = self.packs.ids().into_iter().filter(|id| *id != pack);
-        let oldest = |id| known.get(&id).map_or(0, |range: &SeqRange| range.min);
+        let oldest = |id| row_ranges.get(&id).map_or(0, |range: &SeqRange| range.min);
         Ok(others.map(oldest).min().unwrap_or(u64::MAX))
     }
 }

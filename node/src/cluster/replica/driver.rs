@@ -3,7 +3,8 @@
 //! *segments*, which spread by gossip and through the S3 bucket. The *directory* is the state that follows from them.
 //!
 //! The replica is behind a lock that queries take as well. Handling an event reads and writes files, so events run on a
-//! blocking thread, one at a time and in order. Another thread flushes the logs to disk meanwhile.
+//! blocking thread, one at a time and in order. Another thread flushes the logs to disk meanwhile (`sync_due`). A
+//! *sync* with a peer is something else: it compares the logs of two nodes, and fetches the missing segments.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -172,7 +173,7 @@ impl ReplicaDriver {
         mut self,
         mut events: mpsc::Receiver<NetworkEvent>,
         mut records: mpsc::Receiver<RecordBatch>,
-        mut found: mpsc::Receiver<BucketSegments>,
+        mut bucket: mpsc::Receiver<BucketSegments>,
         reactor: mpsc::Sender<ReactorEvent>,
     ) {
         self.handle(ReplicaEvent::Tick).await;
@@ -187,7 +188,7 @@ impl ReplicaDriver {
                     Some(batch) => self.commit(batch, &mut records).await,
                     None => return,
                 },
-                Some(BucketSegments { segments, applied }) = found.recv() => {
+                Some(BucketSegments { segments, applied }) = bucket.recv() => {
                     self.handle(ReplicaEvent::FromBucket(segments)).await;
                     // The caller may be gone.
                     let _ = applied.send(());
@@ -210,8 +211,8 @@ impl ReplicaDriver {
         }
     }
 
-    /// Returns whether to accept more records. Producers are slowed to the pace of the disk, so that records pile up
-    /// only while writes to the log fail.
+    /// Returns whether to accept more records. The small limit during a flush slows producers to the pace of the disk.
+    /// So the large one is reached only if the replica cannot write to its log, and no flush is running.
     fn may_take_records(&self) -> bool {
         let max = if self.syncing.is_empty() {
             UNWRITTEN_MAX

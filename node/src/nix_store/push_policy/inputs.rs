@@ -28,7 +28,7 @@ pub struct GatheredPath {
     pub attributes: PathAttributes,
     /// Whether [`PathAttributes::inputs`] is complete.
     pub(super) are_inputs_known: bool,
-    /// When the contents were built or, if they are unknown, first used. `None` if that was on another machine.
+    /// When the path was built or, if `valid` is `None`, when a build used it. `None` if that was on another machine.
     built_at: Option<u64>,
 }
 
@@ -37,7 +37,8 @@ pub struct GatheredPath {
 pub struct InputGraph {
     /// The paths, which refer to each other by index. Those of the push come first, in their order.
     pub paths: Vec<GatheredPath>,
-    /// The index of each path, by the path and by whether its contents are known.
+    /// The index of each path, by the path and by whether its contents are known. A path occurs twice if Nix has
+    /// replaced it: with its present contents, and with the unknown ones that an earlier build has used.
     indices: BTreeMap<(StorePath, bool), usize>,
     /// The result of every query of the store; `None` for a path that is not valid.
     pub(super) known: BTreeMap<StorePath, Option<Arc<ValidPath>>>,
@@ -97,24 +98,25 @@ impl InputGraph {
     /// Adds the inputs of the unpublished paths of a round, with their runtime closures. Returns the new indices, which
     /// are the next round.
     ///
-    /// An input with unknown contents can never be found to be published, so its own inputs are followed at once. That
-    /// is skipped if only a build on another machine has used it, since this store never needed it. But one with
-    /// `preferLocalBuild` is always followed: if it is a script made from public inputs, it holds no build back.
+    /// An input with unknown contents cannot be compared with published ones, so its own inputs are followed without
+    /// waiting for a round. That is skipped if only a build on another machine has used it, since this store never
+    /// needed it. But one with `preferLocalBuild` is always followed. It is probably a small script, which does not
+    /// count as private if all of its own inputs are shown to be public.
     pub(super) fn follow_inputs<S: NixStoreReader>(
         &mut self,
         store: &S,
         round: Range<usize>,
     ) -> Result<Range<usize>, S::Error> {
-        let first = self.paths.len();
+        let next_round_start = self.paths.len();
         let is_unpublished =
             |input: &GatheredPath| input.valid.is_some() && !input.attributes.is_published;
         let is_followed_at_once = |input: &GatheredPath| {
-            let is_local = || {
+            let prefers_local_build = || {
                 input
                     .derivation_text(store)
                     .is_some_and(|text| prefers_local(&text))
             };
-            input.valid.is_none() && (input.built_at.is_some() || is_local())
+            input.valid.is_none() && (input.built_at.is_some() || prefers_local_build())
         };
         let mut indices: Vec<_> = round.filter(|i| is_unpublished(&self.paths[*i])).collect();
         while !indices.is_empty() {
@@ -143,7 +145,7 @@ impl InputGraph {
                 .filter(|index| is_followed_at_once(&self.paths[*index]))
                 .collect();
         }
-        Ok(first..self.paths.len())
+        Ok(next_round_start..self.paths.len())
     }
 
     /// The direct inputs of derivations, minus `except`, with their closures. A push reports them as used, so that a

@@ -59,8 +59,8 @@ pub(crate) fn plan_push(
             local.store.touch(&cache.name, hash, now);
         }
     };
-    // Announcing the present paths again makes a concurrent removal spare them. One may be gone already, so this
-    // returns a fresh partition. If any path must be sent, it runs only after the session's lease protects the others.
+    // A removal cancels only the announcements that its author has seen, so a new one saves a present path from a
+    // concurrent removal. A path may be gone already, so this then sorts the paths again, without rehashing their NARs.
     let reannounce = |present: &[StorePathHash]| -> Result<PathsByPresence, Failure> {
         if !plan.dry_run {
             // `touch` records a use. It comes first, because the announcement carries the time of the last use.
@@ -72,6 +72,7 @@ pub(crate) fn plan_push(
         let split = partition_paths(&local.store, job.as_ref(), plan, &quarantines, false)?;
         Ok(split)
     };
+    // With nothing to send, that happens at once. Otherwise it waits until a lease protects the present paths.
     if paths.absent.is_empty() {
         paths = reannounce(&hashes(&paths.present))?;
     }
@@ -113,12 +114,12 @@ pub(crate) fn plan_push(
     let view = cache.view();
     let public_keys = local.privacy.public_keys.keys();
     let blocker = PushBlocker::find(services, cache);
-    let planned = if plan.dry_run {
+    let to_check_for_copies = if plan.dry_run {
         Vec::new()
     } else {
         plan.paths.iter().map(|path| path.hash).collect()
     };
-    let unreplicated = find_unreplicated(services, cache, planned);
+    let unreplicated = find_unreplicated(services, cache, to_check_for_copies);
     Ok(PushPlanReply {
         session: granted,
         missing: hashes(&paths.absent),
@@ -243,8 +244,8 @@ fn hashes(paths: &[&PlanPath]) -> Vec<StorePathHash> {
     paths.iter().map(|path| path.hash).collect()
 }
 
-/// Returns the `absent` paths that were once removed. That includes a bad version of a path that was
-/// pushed again with other contents.
+/// Returns the `absent` paths that were once removed, and have not been announced again with the NAR in the plan. A
+/// path that has come back with another NAR is still listed, because the client may have the very one that was bad.
 fn removed_paths(
     services: &Services,
     cache: &Cache,
@@ -301,8 +302,7 @@ pub(crate) fn is_unannounceable(services: &Services, cache: &Cache, hash: &Store
         .is_some_and(|(shared, cluster)| cluster.parts.announcer.is_unannounceable(shared.id, hash))
 }
 
-/// The largest NAR size that fits after eviction, if a missing path exceeds it. The client checks
-/// whether that path fits once compressed.
+/// The most bytes that eviction could make room for, if a missing NAR is larger. It may still fit once compressed.
 fn capacity_if_exceeded(store: &Store, absent: &[&PlanPath]) -> Result<Option<u64>, StoreError> {
     let Some(largest) = absent.iter().filter_map(|path| path.nar_size).max() else {
         return Ok(None);
@@ -399,7 +399,7 @@ pub(crate) fn store_chunks(
     let mut count = 0;
     let mut batch = ChunkBatch::default();
     while !body.fill_buf().map_err(truncated_body)?.is_empty() {
-        batch.read_record(body)?;
+        batch.read_chunk(body)?;
         count += 1;
         if batch.bytes.len() >= BATCH_LEN {
             batch.store(services, session)?;
@@ -419,7 +419,7 @@ struct ChunkBatch {
 }
 
 impl ChunkBatch {
-    fn read_record(&mut self, body: &mut BodyReader) -> Result<(), Failure> {
+    fn read_chunk(&mut self, body: &mut BodyReader) -> Result<(), Failure> {
         let mut head = [0; CHUNK_HEADER_LEN];
         body.read_exact(&mut head).map_err(truncated_body)?;
         let header = ChunkHeader::from_bytes(&head);

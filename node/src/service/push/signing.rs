@@ -6,9 +6,8 @@
 //! path. So a signer signs only data it has read, and the requester must have every byte: knowing the hash of a NAR on
 //! the signer is not enough. The key never moves.
 //!
-//! A member that may write gets the key only from an owner of the cache, which may be offline. Until then, its admin's
-//! pushes are signed in the same way, by the member's own right and without a token. A member with `--no-key` always
-//! works like this.
+//! A member that may write the cache has to wait for the key until an owner of the cache is online, and one with
+//! `--no-key` never gets it. Its admin's pushes are signed in the same way, by the member's own right, without a token.
 //!
 //! Tokens are secrets. A token is sent only to its issuer and to nodes that gain no rights from it.
 //!
@@ -102,8 +101,8 @@ impl Services {
         arrival: PathArrival,
         push: PushAttribution,
     ) -> LocalPublishOutcome {
-        // Local publishing checks the quota again. Remotely signed pushes may exceed it together,
-        // so that no request has to wait for a signer.
+        // This check reserves nothing, or other pushes would have to wait for this one's signer. Concurrent pushes that
+        // are signed remotely may therefore exceed the quota together. Local publishing checks it again.
         let checked = self.local.publisher.check_quota(cache, &infos);
         let checked = checked.and_then(|()| self.record_pusher(caller, cache, &infos));
         if let Err(error) = checked {
@@ -162,8 +161,8 @@ fn needs_signer(
     }
 }
 
-/// Returns the token to forward. A token that grants more than writing this cache must not reach the signers, so a
-/// member with `--no-key` then forwards none, and requests the signature by its own right to write.
+/// Returns the token to forward. One that grants more than writing this cache may go only to its issuer (`shown_to`).
+/// A member with `--no-key` avoids that limit: it forwards none, and requests the signature by its own right to write.
 fn token_to_show(
     caller: &Caller,
     cache: &SharedCache,
@@ -251,17 +250,17 @@ impl RemoteSigningJob {
         }
     }
 
-    /// Tries each signer in turn until one signs the path.
+    /// Tries each signer in turn until one signs the path. An `outage` is a temporary error, and a `refusal` is not.
     async fn sign_one(
         &self,
         info: &PathInfo,
-        failed: &BTreeSet<StorePath>,
+        refused: &BTreeSet<StorePath>,
     ) -> Result<(), PublishError> {
-        if let Some(path) = info.references.intersection(failed).next() {
+        if let Some(path) = info.references.intersection(refused).next() {
             let why = format!("it refers to {path}, which was not taken");
             return Err(PublishError::NotSigned(why));
         }
-        // An older signer would not check this.
+        // The cache may require a signature by certain other keys. A signer of an older release would not check that.
         check_required(&self.cache, info)?;
         let (request, _long_record) = self.build_request(info).await?;
         let (signers, is_any_unreachable) = self.find_signers().await?;
@@ -281,7 +280,7 @@ impl RemoteSigningJob {
                         None => outage = outage.or(Some(self.no_reply_error())),
                     }
                 }
-                // Version 0.1.0 signs only for a token. Only this text distinguishes its refusal from others.
+                // A signer of version 0.1.0 refuses every request without a token, with this text. It is skipped.
                 Some(SignReply::Refused(why)) if issuer.is_none() && why == WRONG_TOKEN => {}
                 // A refusal by the token's issuer is final.
                 Some(SignReply::Refused(why)) if issuer == Some(TokenIssuer::Node(signer)) => {
@@ -514,10 +513,9 @@ fn build_record(
         file_hash: nar.file_hash,
         file_size: nar.file_size,
         manifest: ManifestId::of(&manifest.encode()),
-        // Constant, so that a retry is identical and finds the running job.
+        // Both times are 0, so that a retry is an identical request, by which the signer finds its running job.
         used_at: UnixTime(0),
         renews: Vec::new(),
-        // Older versions state no origin, and no quarantine that they have seen.
         origin: OriginalPush::Push(UnixTime(0)),
         seen_quarantine: Some(seen_quarantine),
         pushers: FirstPushers::default(),

@@ -100,14 +100,14 @@ impl ChunkScheduler {
 
     /// Adds chunks that are already in the store to the download, so that they are not requested.
     pub(super) fn add_stored_chunks(&mut self, chunks: Vec<u32>) {
-        let before = self.fetch.stored().clone();
+        let sections_before = self.fetch.stored().clone();
         self.fetch.mark_stored(chunks.iter().copied());
         let blocks = chunks
             .into_iter()
             .map(|chunk| (chunk, Block::stored(self.map.entry(chunk))));
         self.download.put_chunks(&self.map, blocks);
-        let present = self.fetch.stored().iter();
-        let gained = present.filter(|section| !before.contains(*section));
+        let complete_sections = self.fetch.stored().iter();
+        let gained = complete_sections.filter(|section| !sections_before.contains(*section));
         self.gained.extend(gained);
 
         if self.fetch.stored().is_full() {
@@ -185,7 +185,7 @@ impl ChunkScheduler {
         }
     }
 
-    /// Handles the events that checking a batch of frames has produced.
+    /// Passes the results of verifying `arrivals` to the state machine, and wakes a transfer that waits for a peer.
     pub(super) fn on_frames_checked(&mut self, events: Vec<FetchEvent>) {
         for event in events {
             self.step(event);

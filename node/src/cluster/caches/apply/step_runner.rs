@@ -73,13 +73,14 @@ impl LocalCacheUpdater {
         pass.done
     }
 
+    /// Runs the steps that these changes of the *directory* (the state that the logs yield) need, and returns them.
     pub(crate) fn apply_changes(&self, changes: &[DirectoryEvent]) -> ApplySteps {
         let done = self.run_or_retry(changes.iter().flat_map(steps_for).collect());
         // A full disk leaves parts of the logs in memory. The retrier keeps trying to write them.
         if self.view.replica().log().has_unwritten() {
             self.mark_due(ApplySteps::from([ApplyStep::SyncLogs]));
         }
-        // The node lists all paths that private caches have had. If adding these fails, a step adds all known ones.
+        // Paths of private caches are saved so that no push publishes them. After a failure, a step saves them all.
         if self.remember_private_paths(changes).is_err() {
             self.mark_due(ApplySteps::from([ApplyStep::PrivateHistory]));
         }
@@ -134,7 +135,7 @@ impl LocalCacheUpdater {
         match step {
             ApplyStep::SyncLogs => self.view.sync_logs()?,
             ApplyStep::Members => {
-                // This applies the members' rights and revocations from the *directory*, the state that the logs yield.
+                // This applies the members' rights and revocations.
                 self.members.apply_directory(&self.view.directory());
                 events.send(ClusterEvent::PeersChanged);
             }
@@ -146,6 +147,7 @@ impl LocalCacheUpdater {
                 }
                 self.writer.keys.save()?;
             }
+            // This writes to the log the shared caches that a crash has kept out of it.
             ApplyStep::AnnounceCaches => self.configs.reannounce_caches()?,
             ApplyStep::Caches => {
                 // This updates the local caches from the logs. The generation grows if any of them changes.
@@ -173,6 +175,7 @@ impl LocalCacheUpdater {
                 }
                 installed?;
             }
+            // This merges the changes that members have made to a cache's settings at the same time.
             ApplyStep::MergeConfigs => self.configs.merge_configs()?,
             ApplyStep::Grants => self.configs.grant_missing_keys()?,
             ApplyStep::PrivateHistory => self.remember_private_caches()?,
@@ -192,7 +195,8 @@ impl LocalCacheUpdater {
                 }
             }
             ApplyStep::Rejoin => {
-                // A cache that this node brings back into the cluster is reconciled only once the logs have caught up.
+                // A node that had left the cluster deletes the paths removed meanwhile, and announces its new ones.
+                // That has to wait until it has caught up with the logs.
                 if !self.finish_rejoining()? {
                     pass.still_due.insert(ApplyStep::Rejoin);
                 }
