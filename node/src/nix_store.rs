@@ -1,9 +1,9 @@
 //! Offers the paths in this machine's own Nix store (`/nix/store`) to the other members, and reads their NARs.
 //!
-//! A path is *offered* if members may fetch it from here. It needs the signature of a public upstream or of a cache, or
-//! must be a *local build*, which this node signs on request. Its *audience* says who may see it: everybody, or the
-//! readers of the private caches that have had it. The *inventory* lists the offered paths, each for a *scope*: all
-//! members, or one cache's readers. All of this blocks on the disk, and never writes to the Nix store.
+//! A path is *offered* if members may fetch it from here. Its signatures set the *scope*: a public upstream's offers it
+//! to all members, and a cache's to that cache's readers. This node signs a *local build* on request. The *audience*
+//! narrows the scope: a path that private caches have had is only for their readers. The *inventory* lists the offered
+//! paths by scope. All of this blocks on the disk, and never writes to the Nix store.
 //!
 //! - `catalog` looks up valid paths (`entry`, `reader`) in Nix's `database`, or else at its `daemon` (`session`).
 //! - `switch` turns sharing on, `rules` chooses the paths, and `inventory` lists them in a `filter` for the members.
@@ -121,7 +121,6 @@ impl LocalNixStore {
         self.all_offered(caches, cache, &[*hash]).pop()
     }
 
-    /// The narinfos of those paths that are offered to the readers of `cache`.
     pub(crate) fn all_offered(
         &self,
         caches: &CacheRegistry,
@@ -162,8 +161,8 @@ impl LocalNixStore {
         if !is_for_readers(&privacy.of_path(&info), cache) {
             return None;
         }
-        // Signing a local build publishes it. So it needs the signatures that the cache requires of every push, and
-        // must be one that an automatic push would send.
+        // Signing a local build publishes it. So an automatic push must be willing to send it, and it needs the
+        // signatures that the cache requires of pushes. Without those it stays unsigned, and `may_serve` decides.
         if rules.local_builds == Some(scope)
             && rules.is_local_build(&details.entry)
             && check_required(cache, &info).is_ok()
@@ -173,7 +172,7 @@ impl LocalNixStore {
             }
             sign(cache, &mut info);
         }
-        // Here the offer rests on the name of the cache's key, which a retired key may share with a valid one.
+        // A public cache's retired keys do not count. The rules cannot tell them from a valid key of the same name.
         let needs_valid_key = scope != OfferScope::AllMembers && cache.settings.public;
         if needs_valid_key && !has_valid_signature(cache, &info) {
             return None;
@@ -223,7 +222,7 @@ impl LocalNixStore {
         Some(decision.ok()?.action)
     }
 
-    /// Reports whether a path is offered to the readers of `cache`, and if not, why.
+    /// Reports whether a path is offered to the readers of `cache`, and if not, why. A private one is `Excluded`.
     pub(crate) fn explain_offer(
         &self,
         caches: &CacheRegistry,
@@ -234,7 +233,7 @@ impl LocalNixStore {
         let Ok(Some(details)) = self.catalog.find(hash) else {
             return PathOfferStatus::Absent;
         };
-        let is_private = || {
+        let is_excluded = || {
             let privacy = self.privacy.now();
             let signers = details.entry.key_names();
             let by_names = privacy.audience_by_key_names(hash, &signers, || details.parse());
@@ -250,7 +249,7 @@ impl LocalNixStore {
             PathOfferStatus::NotShared
         } else if self.offered(caches, cache, hash).is_some() {
             PathOfferStatus::Offered(details.entry.owned_key_names())
-        } else if is_private() {
+        } else if is_excluded() {
             PathOfferStatus::Excluded
         } else if self.checks.damaged().iter().any(|path| path.hash() == hash) {
             PathOfferStatus::Damaged
@@ -413,7 +412,7 @@ impl LocalNixStore {
         OwnStoreStatus {
             state: self.switch.state(),
             pause: self.switch.pause(),
-            // The inventory lists all local builds, so those that are not known to be offered are subtracted.
+            // The inventory also lists local builds that a request may find withheld. Only the confirmed ones count.
             paths: inventory.len() as u64 - builds.saturating_sub(offered_builds),
             damaged: self.checks.damaged(),
             builds: self.switch.shares_builds(),

@@ -100,7 +100,7 @@ impl DoctorReport {
             if name.is_none() {
                 problems.extend(hidden_cache_notices(client, &about, settings));
             }
-            // These name the cluster's caches that Nix is not set to use.
+            // The `unused` checks report the cluster's caches that Nix is not set to use.
             if name.is_none() && !report.is_for_tenant {
                 problems.extend(unused(client, &about, settings));
                 problems.extend(unused_private_caches(client, &about, settings));
@@ -108,14 +108,14 @@ impl DoctorReport {
             if !report.is_for_tenant {
                 problems.extend(check_tenant_keys(&about, settings));
             }
-            let of_daemon = |cache: &&CacheView| check_netrc_readable(settings, cache);
-            problems.extend(caches.iter().find_map(of_daemon));
+            let check_netrc = |cache: &&CacheView| check_netrc_readable(settings, cache);
+            problems.extend(caches.iter().find_map(check_netrc));
             problems.extend(check_negative_ttl(settings));
         }
         report
     }
 
-    /// Checks the node and Nix's settings as a dry run, which fetches no test path, and then explains each path.
+    /// Runs `check_caches` with `dry_run` set, so without a test path. If the node responds, it explains each path.
     pub(crate) async fn check_paths(
         shell: &ShellContext,
         client: &Client,

@@ -41,7 +41,7 @@ pub(crate) struct Publisher {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PathArrival {
     /// By a narinfo `PUT`. Never replaces different contents, and only merges signatures into
-    /// identical contents. Its references must not have been recently evicted.
+    /// identical contents. It fails if the size cap has just evicted a reference that no other member has.
     Put,
     /// From an upstream, on demand. Like [`PathArrival::Put`], but references are fetched only when requested.
     Pulled,
@@ -92,13 +92,15 @@ impl Publisher {
                 check_required(&latest, &info)?;
             }
             let pushed_at = self.push_time(cache, info.path.hash(), arrival);
-            // `push.references` are the paths that the pusher has only fetched, and sends because others need them.
+            // `push.references` are the paths that the pusher has not built, but fetched, and sends because others need
+            // them. If such a path has this cache's signature, it was in the cache before.
             let was_in_cache = push.is_some_and(|push| push.references.contains(info.path.hash()))
                 && is_signed(cache, &info);
             let mut checked = self.check_and_sign(cache, info, arrival, pushed_at)?;
             checked.needs_write |= self.update_pushers(cache, &mut checked.row, push, was_in_cache);
             Ok(checked)
         };
+        // `while_alive` returns `None` for a destroyed cache, and makes a destruction wait.
         let outcome = cache.lifecycle.while_alive(|| {
             let _locks = cache.lifecycle.paths.lock(&hashes);
             let mut batch: PublishBatch = infos.into_iter().map(check).collect();
@@ -124,7 +126,6 @@ impl Publisher {
         outcome.unwrap_or_else(|| vec![Err(PublishError::CacheGone); hashes.len()])
     }
 
-    /// Refuses paths that do not all fit below the quota of a cache.
     pub(crate) fn check_quota(&self, cache: &Cache, infos: &[PathInfo]) -> PublishResult {
         self.reserve_quota(cache, infos).map(drop)
     }
@@ -166,8 +167,8 @@ impl Publisher {
         Ok(Some(quota.saturating_sub(stored_bytes)))
     }
 
-    /// Re-announces pushed paths that the cache already has, so a concurrent removal spares them. That is durable
-    /// on return. Call this before checking that the paths exist: removed paths are skipped.
+    /// Announces pushed paths that the cache already has again, so that a concurrent removal spares them. This is
+    /// durable on return. It skips paths that are removed already, so check only afterwards which paths exist.
     ///
     /// Paths without a valid cache signature are signed again, since they were pushed anew.
     pub(crate) fn reannounce(
@@ -222,8 +223,8 @@ impl Publisher {
         let hash = row.info.path.hash();
         let came_from_member = was_in_cache || !row.pushers.is_empty();
         match push {
-            // A member that only fetched the path from the cluster does not vouch for it, so it is not listed as a
-            // pusher, only as a witness of the earlier ones. There are none if the path came from a member's Nix store.
+            // A member that only fetched the path from the cluster does not vouch for it. `stated_by` merely notes that
+            // it has reported the earlier pushers. That list is empty if the path came from a member's Nix store.
             Some(push) if push.references.contains(hash) && came_from_member => {
                 row.pushers = std::mem::take(&mut row.pushers).stated_by(&push.by.node);
             }
@@ -233,8 +234,8 @@ impl Publisher {
         row.pushers != before
     }
 
-    /// Stores a path that a peer published, with its signatures. Ignores the quota, which applies only on the node that
-    /// was pushed to. Another version of the path stays unless `replaces` returns true. `push` is set if the peer
+    /// Stores a copy of a path that a peer has published, without announcing it. The quota applies only on the node
+    /// that was pushed to. Another version of the path stays unless `replaces` returns true. `push` is set if the peer
     /// published the path on behalf of this node. Returns true if the path is new here.
     pub(crate) fn keep(
         &self,
@@ -501,8 +502,8 @@ impl Publisher {
         if cluster.has_lost_right(id) {
             return Err(PublishError::NoKey(cache.name.clone()));
         }
-        // If this node may write the shared cache, unchanged rows are announced again. They are rewritten too,
-        // because a peer's removal may delete them before they are in the outbox.
+        // If members accept this node's records, unchanged rows are announced again. They are rewritten too, because a
+        // peer's removal may delete them before they are in the outbox.
         let is_accepted = cluster.is_accepted(id);
         for path in batch.iter_mut().flatten() {
             path.needs_write |= is_accepted;
@@ -515,6 +516,7 @@ impl Publisher {
         let queued = cluster.add_to_outbox(id, &hashes, cause);
         queued.map_err(|error| PublishError::Outbox(Arc::new(error)))?;
         let committed = self.commit(cache, to_write(batch).cloned().collect(), arrival);
+        // This runs even after a failed commit, since it also clears the outbox of paths that are not stored.
         cluster.announce(id, &hashes, cause);
         committed
     }
@@ -558,7 +560,6 @@ fn to_write(batch: &PublishBatch) -> impl Iterator<Item = &PathRow> {
     passed.filter_map(|path| path.needs_write.then_some(&path.row))
 }
 
-/// Combines an incoming path with the stored version.
 fn merge(
     cache: &Cache,
     old: &PathInfo,
@@ -587,5 +588,4 @@ fn merge(
 
 /// The number of paths that are re-signed in one commit.
 pub(crate) const SIGN_PAGE: usize = 512;
-/// Most signatures a path may gather.
 const SIGNATURES_MAX: usize = 64;

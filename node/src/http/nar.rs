@@ -88,7 +88,7 @@ impl NarRequest<'_> {
                 if let Some(response) = self.serve_from_source(prefetch.take()).await {
                     return Some(response);
                 }
-                // Look again if a download has ended since `before`, as it may have stored this NAR meanwhile.
+                // `generation` counts ended downloads. If one has ended since `before`, it may have stored this NAR.
                 let nar = NarHash::from_bytes(self.file.hash);
                 let is_this_nar = |spec: &DownloadSpec| spec.key.nar == nar;
                 if !downloads.may_be_stored_since(before, is_this_nar).await {
@@ -145,7 +145,7 @@ impl NarRequest<'_> {
 
     /// Returns a tracker that counts this response in the statistics, if the client is Nix and will then have the whole
     /// NAR: the range reaches the end, and starts at 0 or resumes a recent request that did (`begin` tests that).
-    fn fetch_of(
+    fn track_fetch(
         &self,
         range: &Range<u64>,
         len: u64,
@@ -167,7 +167,7 @@ impl NarRequest<'_> {
         })
     }
 
-    /// Serves a stored NAR, or returns `None` if it is damaged. `origin` is the source that the statistics credit.
+    /// Serves a stored NAR, and credits `origin` in the statistics. `None` means damage, so a source may be tried.
     async fn serve_stored(
         &self,
         served: &ServedFile,
@@ -178,7 +178,7 @@ impl NarRequest<'_> {
         let hash = served.nar_hash;
         let body = match range {
             Some(range) => {
-                let mut fetch = self.fetch_of(&range, served.len, None);
+                let mut fetch = self.track_fetch(&range, served.len, None);
                 if let Some(fetch) = &mut fetch {
                     fetch.record_origin(origin);
                 }
@@ -258,7 +258,7 @@ impl NarRequest<'_> {
             };
             let (response, range) = self.response_head(&served);
             let sent = range.clone().unwrap_or_default();
-            let fetch = self.fetch_of(&sent, served.len, Some(info.clone()));
+            let fetch = self.track_fetch(&sent, served.len, Some(info.clone()));
             ((response, sent.end - sent.start, fetch), range)
         };
         let resolver = &self.server.services.resolver;
@@ -273,6 +273,7 @@ impl NarRequest<'_> {
             ResolvedNar::Busy => {
                 Some(Failure::new(ErrorKind::Busy, "too many downloads").into_text())
             }
+            // The NAR has reached the store meanwhile. `handle` protects it from garbage collection.
             ResolvedNar::Stored(handle) => {
                 let store = self.server.local.store.clone();
                 let file = self.file;
@@ -345,7 +346,6 @@ struct ServedFile {
     etag: HeaderValue,
 }
 
-/// How a file's bytes are produced.
 #[derive(Clone, Copy)]
 enum FileEncoding {
     /// The bytes come from the store as they are.

@@ -1,7 +1,7 @@
-//! An in-memory index of which *packs* (objects with chunks, in the S3 bucket) each path needs. A path is announced by
-//! a *record*, whose id (*dot*) is its author, a sequence number and an index. A *reference* lists the packs of a
-//! record, and is read from the bucket's *journals*. A record is *live* until removed or replaced, and then *dead*.
-//! A *condemned* pack will be deleted unless a live record turns out to need it. A *doomed* one is deleted regardless.
+//! Tells the S3 bucket's garbage collector which *packs* (objects with chunks) each path needs. A path is announced by
+//! a *record*, whose id is a *dot*, and which is *live* until removed or replaced. A *reference*, read from the
+//! bucket's *journals*, lists packs with all of a record's data. A record has several if its data was stored again.
+//! The collector first *condemns* a pack. If no live record turns out to need it, it is *doomed*, which is final.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::hash::Hash;
@@ -14,8 +14,8 @@ use crate::directory::RecordLiveness;
 use crate::ids::{NodeId, RecordId};
 use crate::journal::{Condemnations, PackReference};
 
-/// The references of all journals. A reference is never withdrawn and counts while its record is
-/// live. It names all packs that the record needs, so any one reference is enough.
+/// The references of all journals. A reference is never withdrawn, and counts while its record is live. Each is
+/// complete, so a record survives as long as the packs of any one of its references do.
 ///
 /// **Memory**: 20 bytes for each reference, 8 for each pack that it names.
 #[derive(Debug, Default)]
@@ -32,7 +32,7 @@ struct ReferenceRow {
     node: u32,
     index: u16,
     seq: u32,
-    /// Index of its first pack in `needs`.
+    /// Its packs are the `count` entries of `ReferenceIndex::needs` from this index on.
     first: u32,
     count: u32,
 }
@@ -108,7 +108,7 @@ impl ReferenceIndex {
         let dependency = |mut alternatives: Vec<Vec<u32>>| {
             let named: BTreeSet<u32> = alternatives.iter().flatten().copied().collect();
             let needs = named.into_iter().filter(|pack| condemned.contains(pack));
-            // An empty reference would imply that the record needs no packs.
+            // An empty reference is no alternative, since it would let all of the record's packs be deleted.
             alternatives.retain(|packs| !packs.is_empty() && packs.iter().all(is_safe));
             RecordDependency {
                 needs: needs.collect(),

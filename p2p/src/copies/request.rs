@@ -18,7 +18,7 @@ pub struct EvaluatedKeepRequest {
     pub is_promised: bool,
     /// Whether the requester is about to give up its copy.
     pub is_handover: bool,
-    /// Whether this node has yet to see the requester's records of the path. It might delete the path without them.
+    /// Whether this node has yet to see the latest push in the logs. It could then delete the path as unknown.
     pub is_behind: bool,
 }
 
@@ -79,7 +79,7 @@ impl EvaluatedKeepRequest {
 
 impl CacheMembers {
     /// Evaluates the request of `requester`. For a handover, `handover` lists the log positions that this node must
-    /// have reached. `stored` is this node's version of the path.
+    /// have reached. `stored` is this node's version of the path. A node whose promises do not count declines.
     pub fn evaluate_request(
         &self,
         directory: &Directory,
@@ -92,8 +92,8 @@ impl CacheMembers {
         let is_promised = copies.promised_by.contains(&self.me);
         let live_records = directory.live_dots(self.cache, copies.hash);
         let has_own_record = live_records.iter().any(|id| id.node == self.me);
-        // With `copies = "own"`, a node keeps only the paths that it has pushed, or has promised in this or the stored
-        // version. A path that it has merely signed for a member without the cache's key is *unwanted*.
+        // With `mesh.copies = "own"`, a node keeps only the paths that it has pushed, or has promised in this or the
+        // stored version. Its own record shows a push, unless it merely signed for another member (`is_unwanted`).
         let is_own = is_promised
             || (has_own_record && !self.is_unwanted(directory, log, copies.hash))
             || stored.is_some_and(|version| directory.has_promised(self.me, self.cache, version));

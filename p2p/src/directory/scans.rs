@@ -3,7 +3,8 @@
 //!
 //! A record is *published* if it is not removed and its author ever had the right to write the cache. Rights go by the
 //! cache's original name (`genesis.name`). A *dot* is a record's id. The indexes identify caches and authors by small
-//! numbers, here `number` and `by`. An author's `derived` state has the indexes and totals of its own records.
+//! numbers, here `number` and `by`. An author's `derived` state has the indexes and totals of its own records. A
+//! *superseded* record has lost its row to a newer one. A cache is *live* while it exists.
 
 use std::collections::BTreeSet;
 
@@ -91,12 +92,12 @@ impl Directory {
 
     /// Estimates the bytes of the published path records of `node`, to tell whether compacting its log is worthwhile.
     pub(crate) fn live_path_bytes(&self, node: NodeId) -> u64 {
-        let (Some(number), Some(author)) = (self.nodes.number(&node), self.author(node)) else {
+        let (Some(by), Some(author)) = (self.nodes.number(&node), self.author(node)) else {
             return 0;
         };
         let caches = self.caches();
         let rows = caches.iter().flat_map(|view| self.published(view.id, None));
-        let live = rows.filter(|row| row.author == number).count() as u64;
+        let live = rows.filter(|row| row.author == by).count() as u64;
         live * (author.derived.path_bytes / author.derived.path_records.max(1))
     }
 }

@@ -67,11 +67,11 @@ pub struct GateSnapshot {
     pub issuers: Vec<NodeAddress>,
     /// The newest known *rights* of the members that have any: later changes to what their certificates allow.
     pub rights: BTreeMap<NodeId, Signed<MemberRights>>,
-    /// The nodes that have left.
+    /// The nodes that have left. Unlike revoked ones, they are admitted until their certificates expire.
     pub departed: BTreeSet<NodeId>,
     /// The members whose certificate is from an open ticket, each with the key of that ticket.
     pub tickets: BTreeMap<NodeId, NodeId>,
-    /// Whether older programs, which cannot drop the logs of CI jobs, are admitted.
+    /// Whether, and in which roles, releases are admitted that cannot drop the replicated logs of ended CI jobs.
     pub legacy_nodes: LegacyNodePolicy,
 }
 
@@ -105,9 +105,10 @@ impl GateSnapshot {
     /// The subject and rights of the next certificate, if a renewal is due.
     pub fn renewal(&self, certificate: &Certificate, now: UnixTime) -> Option<CertificateSubject> {
         let rights = self.rights_of(&certificate.node);
-        // A certificate that allows less than the rights is renewed early, if the new one gets a later time of issue.
+        // A certificate that allows less than the rights is renewed early, but only if the new one would be the newer.
         let is_narrow =
             rights.is_some_and(|rights| rights.exceeds(certificate)) && now > certificate.issued_at;
+        // A lapsed certificate can still be renewed within the grace period, unless its node has left.
         let is_too_late = self.has_lapsed(certificate, now)
             && (now > certificate.not_after.plus(RENEWAL_GRACE)
                 || self.departed.contains(&certificate.node));
@@ -282,7 +283,7 @@ pub fn check_reply(
     }
 }
 
-/// The certificate, if this node should adopt it.
+/// Accepts a certificate for this node only if it is no downgrade: the cluster or an issuer signed it for its keys.
 fn check_granted_certificate<'a>(
     view: &GateSnapshot,
     now: UnixTime,
@@ -307,7 +308,7 @@ pub trait GateBackend: Send + Sync + 'static {
     /// The current snapshot. Never waits for disk or network.
     fn view(&self) -> Arc<GateSnapshot>;
 
-    /// Redeems the ticket `invite` for `joiner` and issues its certificate.
+    /// Redeems the ticket whose public key is `invite` for `joiner`, and issues its certificate.
     ///
     /// **Order**: the use is durable before the future completes. **Cancellation**: dropped when
     /// the joiner disconnects. The use may then be counted, and a retry succeeds.
@@ -356,7 +357,7 @@ impl<S: GateBackend> MemberGate<S> {
         MemberGate { state }
     }
 
-    /// The policy for the sender of a message of type `T`. It spares programs whose mark shows that they can drop logs.
+    /// Applies `legacy_nodes` only to older releases. Newer ones append an *ability mark* to their message of type `T`.
     fn legacy_policy_for<T: DeserializeOwned>(&self, message: &[u8]) -> LegacyNodePolicy {
         if has_ability_mark::<T>(message) {
             LegacyNodePolicy::Admitted
@@ -499,6 +500,7 @@ impl<S: GateBackend> AdmissionGate for MemberGate<S> {
         })
     }
 
+    /// Whether the listener is still joining. The two then swap roles, so that this node can admit it.
     fn is_from_newcomer(&self, reply: &[u8]) -> bool {
         HelloReply::decode(reply) == Ok(HelloReply::Refused(AdmissionRefusal::NotJoined))
     }

@@ -49,7 +49,7 @@ pub(crate) enum PeerQuery {
     },
     /// Requests the peer's own peers and their listen addresses.
     Peers,
-    /// Requests chunks of a NAR that the peer gets from an upstream cache, or has asked the sender to sign.
+    /// Requests chunks of a NAR that the peer is fetching from an upstream cache, or has named in a `Sign` request.
     Pull(NarPartRequest),
     /// Requests the peer's time, in Unix seconds.
     Clock,
@@ -64,7 +64,7 @@ pub(crate) enum PeerQuery {
     PushedBy(PushedByQuery),
     /// Reports at most [`PACKS_MAX`] damaged packs of the bucket to a keeper.
     Damaged(Vec<PackId>),
-    /// Requests signatures by the cache's newest key, for at most [`HASHES_MAX`] paths.
+    /// Requests signatures by the cache's newest key, for at most [`HASHES_MAX`] paths. The reply is a `Paths`.
     Countersign {
         cache: CacheId,
         hashes: Vec<StorePathHash>,
@@ -102,7 +102,7 @@ pub(crate) enum PeerQuery {
     FromBucket(BucketServeRequest),
     /// Requests a `Pushing` message at the peer's next push. Until then, lookups of unknown paths can skip the peer.
     WatchPushes,
-    /// Reports that the sender is receiving pushes.
+    /// Tells a peer that has sent `WatchPushes` that the sender is receiving pushes.
     Pushing,
     /// Joins the *crowd*: the queue of nearby nodes that fetch paths from the peer which a public cache has too. They
     /// share an internet line, so they take turns to test if that cache is faster. The reply is the sender's position.
@@ -382,7 +382,6 @@ pub(crate) enum SignReply {
 
 /// The maximum number of paths in one request.
 pub(crate) const HASHES_MAX: usize = 128;
-/// The maximum number of paths in a [`PeerQuery::FindPrivate`].
 pub(crate) const PRIVATE_MAX: usize = 1024;
 /// The maximum bytes of the records in one reply. The rest of the reply is for their length prefixes.
 const PATHS_LEN_MAX: usize = RESPONSE_LEN_MAX - 8 * HASHES_MAX;

@@ -7,7 +7,6 @@
 //! secrets. A *job* is a push by `exec` or `ci`, whose user has named the build, so it is treated more leniently. A job
 //! *reserves* its builds against other pushers. An *upstream* is an external cache such as cache.nixos.org. A *source
 //! of upstream* is a content-addressed path that a path signed by a public upstream refers to, so it is public too.
-//! A path is *published* if the cache or an upstream has it. Its privacy is *unknown* if no online member can tell.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -66,9 +65,9 @@ pub enum OmissionReason {
     Tree(usize),
     /// It is not a package, [`PushOptions::packages_only`] is set, and no sent path refers to it.
     NoPackage,
-    /// It is not a package, a shell names it, and no sent path refers to it.
+    /// It is not a package, a shell uses it, and no sent path refers to it.
     OfShell,
-    /// It is a script or a profile that uses the private path at this index.
+    /// It is a script or a Nix profile that uses the private path at this index.
     UsesPrivate(usize),
     /// It belongs to a private cache, and no other path needs it.
     Private,
@@ -124,16 +123,16 @@ impl DecisionGraph<'_> {
         }
     }
 
-    /// Marks the candidates (`may_be_tooling`) as tooling. A candidate is ruled out if it refers to or was built with a
-    /// non-public path that is no candidate, directly or through other non-public paths.
+    /// Marks small text (`may_be_tooling`) as tooling, unless it may have copied a secret: it refers to or was built
+    /// with a path that is neither public nor such text, directly or through other non-public paths.
     fn find_tooling(&mut self) {
         let paths = self.paths;
-        let is_unpublished = |index: usize| !paths[index].is_public();
-        let others = (0..paths.len())
-            .filter(|index| is_unpublished(*index) && !paths[*index].may_be_tooling);
+        let is_non_public = |index: usize| !paths[index].is_public();
+        let others =
+            (0..paths.len()).filter(|index| is_non_public(*index) && !paths[*index].may_be_tooling);
         let ruled_out = reachable_from(others, |index| {
             let next = self.referrers[index].iter().chain(&self.users[index]);
-            next.filter(|next| is_unpublished(**next))
+            next.filter(|next| is_non_public(**next))
         });
         for (index, decision) in self.decisions.iter_mut().enumerate() {
             decision.is_tooling = paths[index].may_be_tooling && !ruled_out.contains(&index);
@@ -166,14 +165,15 @@ impl DecisionGraph<'_> {
         if path.kind != PathKind::Shell {
             None
         } else if self.push.command == PushTrigger::Job {
-            self.unpublished_tree(path).map(OmissionReason::Tree)
+            self.local_tree_of(path).map(OmissionReason::Tree)
         } else {
             Some(OmissionReason::Shell)
         }
     }
 
-    /// Finds an unpublished source tree that a shell names, perhaps through a file such as `builtins.toFile` makes.
-    fn unpublished_tree(&self, shell: &PathAttributes) -> Option<usize> {
+    /// Finds a tree that a shell uses and that is unsigned, so has never left this machine. The walk continues only
+    /// through shells and source files, such as those of `builtins.toFile`.
+    fn local_tree_of(&self, shell: &PathAttributes) -> Option<usize> {
         let paths = self.paths;
         let named = shell.references.iter().chain(&shell.inputs).copied();
         let reached = reachable_from(named, |index| {
@@ -235,7 +235,7 @@ impl DecisionGraph<'_> {
         held_back
     }
 
-    /// Why a build with this input must not be sent. Unknown privacy counts only if it has held a build back before.
+    /// Why a build with this input must not be sent. `Unknown` counts only if the input has held a build back before.
     fn cause_as_input(&self, index: usize) -> Option<HoldBackCause> {
         let path = &self.paths[index];
         match path.hold_back_cause(self.push)? {
@@ -257,21 +257,23 @@ impl DecisionGraph<'_> {
     }
 
     /// Leaves out the paths that nothing needs. Packages, for example, are worth sending *alone*, while most sources
-    /// go only with a sent path that refers to them. So if a path is left out, its packages are still sent.
+    /// go only with a sent path that refers to them. So a shell is left out, but the packages in its closure are sent.
     fn drop_unneeded(&mut self) {
         let paths = self.paths;
         let action = |index: usize| self.decisions[index].action;
         let unless_needed = self.omissions_unless_needed();
         let is_sent_alone = |index: &usize| unless_needed[*index].is_none();
+        // In the walks below, `take_while` yields either all references of a path or none, depending on its action.
         let roots = (0..paths.len())
             .filter(|index| paths[*index].is_queued && self.left_to_other_cache(*index).is_none());
-        // Holding a path back is a failure, so it is kept up only for a queued path worth sending, and what that needs.
-        let required = reachable_from(roots.clone().filter(is_sent_alone), |index| {
+        // A held-back path makes the push fail. That is justified only if a queued path that is worth sending alone is
+        // or needs it, and not merely through a path that is left out. Any other held-back path is left out instead.
+        let may_fail = reachable_from(roots.clone().filter(is_sent_alone), |index| {
             let references = paths[index].references.iter();
             references.take_while(move |_| !matches!(action(index), PushAction::LeaveOut(_)))
         });
         let closure = reachable_from(roots, |index| paths[index].references.iter());
-        // These are the paths in the queue's closure that are worth sending alone, and all that sent paths refer to.
+        // Other decisions stand for the closure's paths that are worth sending alone, and for references of sent paths.
         let reachable_by_sent =
             reachable_from(closure.into_iter().filter(is_sent_alone), |index| {
                 let references = paths[index].references.iter();
@@ -279,7 +281,7 @@ impl DecisionGraph<'_> {
             });
         for (index, path) in paths.iter().enumerate() {
             let is_needed = match self.decisions[index].action {
-                PushAction::HoldBack { .. } => required.contains(&index),
+                PushAction::HoldBack { .. } => may_fail.contains(&index),
                 PushAction::Send | PushAction::LeaveOut(_) => reachable_by_sent.contains(&index),
             };
             if is_needed {
@@ -333,8 +335,8 @@ impl DecisionGraph<'_> {
         matches!(self.decisions[index].action, PushAction::HoldBack { .. })
     }
 
-    /// The private path for which a script or a profile is held back. Such a build is left out instead, so nothing
-    /// fails. For a profile (`prefers_local`) an input counts too: it keeps no reference to a package that it omits.
+    /// The private path for which a script (small text) or a profile (`prefers_local`) is held back, so that it can be
+    /// left out without a failure. A profile's inputs count too, as it has no reference to a package that it omits.
     fn private_tool_of(&self, index: usize) -> Option<usize> {
         let path = &self.paths[index];
         let prefers_local = path.kind == PathKind::OtherBuild(NoPackageReason::PrefersLocal);
@@ -369,7 +371,7 @@ impl DecisionGraph<'_> {
 }
 
 impl PathAttributes {
-    /// Whether the path is left out if only a shell names it. Without its derivation or `src`, as on a remote builder,
+    /// Whether the path is left out if only a shell uses it. Without its derivation or `src`, as on a remote builder,
     /// it is uncertain whether a build is a package. Only small text is then taken for one of the shell's own files.
     pub(super) fn stays_with_shell(&self) -> bool {
         match self.kind {
@@ -382,7 +384,7 @@ impl PathAttributes {
         }
     }
 
-    /// Why the path itself must not be sent.
+    /// Why the path itself must not be sent. Its privacy is `Unknown` if no online member of the cluster can tell.
     fn hold_back_cause(&self, push: PushOptions) -> Option<HoldBackCause> {
         if self.is_quarantine_effective() {
             Some(HoldBackCause::Quarantined)
@@ -405,7 +407,7 @@ impl PathAttributes {
         is_private && !self.is_source_of_upstream
     }
 
-    /// Whether a public cache or an upstream has it.
+    /// Whether the contents are no secret. A path is *published* if the target cache or an upstream has it.
     fn is_public(&self) -> bool {
         let is_private = matches!(self.privacy, PathPrivacy::Private { .. });
         self.is_source_of_upstream
@@ -413,7 +415,8 @@ impl PathAttributes {
             || (self.is_published && !is_private)
     }
 
-    /// Whether the quarantine applies. It spares a source of upstream, and other bytes that an upstream has signed.
+    /// Whether the quarantine applies. It spares a source of upstream. If this copy differs from the quarantined one
+    /// (`OtherBytes`), an upstream's signature suffices too.
     fn is_quarantine_effective(&self) -> bool {
         match self.quarantined {
             QuarantineMatch::No => false,

@@ -23,8 +23,8 @@ use crate::source::chunks::transfer::RunningChunkTransfer;
 
 impl RunningChunkTransfer {
     /// Requests the manifest and the chunks at once from the nearest holder, which must be on the local network.
-    /// Returns `None` if the NAR is large enough (`SMALL_LEN.start`) to be worth asking nearby nodes that fetch it too,
-    /// or the link is so slow that fetching only the differences from a similar NAR (*deltas*) would save more.
+    /// Returns `None` if the usual transfer is better. From a compressed size of `SMALL_LEN.start`, it pays to ask the
+    /// nodes nearby that fetch the NAR too. On a slow link, it pays to fetch only *deltas* against a similar NAR.
     pub(super) fn request_small_nar(&self, requests: &mut ManifestRequests) -> Option<CallId> {
         let (_, file_size) = self.nar.file;
         if file_size >= SMALL_LEN.start || self.nar.nar_size > NAR_LEN_MAX {
@@ -32,7 +32,7 @@ impl RunningChunkTransfer {
         }
         let exchange = &self.context.exchange;
         let holders = self.context.holders.holders_of(&self.nar);
-        // Only the scheduler can switch away from a slow holder. So with several peers, it fetches all but tiny NARs.
+        // Only the scheduler can switch away from a slow holder, so with several peers this takes NARs up to 4 KiB.
         // The tiers from `Origin` on are the S3 bucket and paused members, which do not count.
         let is_peer = |(_, tier): &&(NodeId, SourceTier)| *tier < SourceTier::Origin;
         let peers = holders.iter().filter(is_peer);
@@ -66,6 +66,7 @@ impl RunningChunkTransfer {
         };
         let download = Arc::clone(&self.download);
         let delegates = self.delegates.clone();
+        // The frames are not deltas, so they need no base (`None`).
         let events = verify_frames(download, Arc::clone(map), None, delegates, frames).await?;
         if events.contains(&FetchEvent::BadChunk { node }) {
             let why = "sent bytes that do not match the request";
@@ -77,6 +78,7 @@ impl RunningChunkTransfer {
         Ok(true)
     }
 
+    /// Collects the frames in order. Replies to other requests are handled as usual, but without a scheduler.
     async fn receive_frames(
         &mut self,
         node: NodeId,
