@@ -89,7 +89,8 @@ pub(crate) struct Services {
     pub(crate) oidc_providers: OidcProviders,
     /// Records the paths pushed by each *subject*, the user whom a token names.
     pub(crate) push_log: SubjectPushLog,
-    /// An upload announces its closure to the cluster again, except for these recent paths, by local cache id and hash.
+    /// An upload announces its closure to the cluster again, in case a member has removed a part. These paths were
+    /// announced recently and are skipped. The key is the cache's local id and the path's hash.
     pub(crate) recently_announced: Mutex<ExpiringMap<(u32, StorePathHash), ()>>,
     /// Held while the node enters or leaves a cluster.
     pub(crate) membership: Arc<tokio::sync::Mutex<()>>,
@@ -98,7 +99,7 @@ pub(crate) struct Services {
     /// Why parts of the configuration are not applied yet.
     unapplied: Mutex<Vec<String>>,
     pub(crate) started_at: u64,
-    /// Listen addresses; set once bound.
+    /// The addresses on which the node listens, set once they are bound.
     pub(crate) addresses: OnceLock<Vec<String>>,
     /// Whether the start is complete, and the shutdown has not begun.
     running: AtomicBool,
@@ -195,7 +196,7 @@ impl Services {
         self.cluster.get().ok_or_else(no_cluster_failure)
     }
 
-    /// Describes what this machine's Nix store offers to the members, and what this node has taken from theirs.
+    /// Describes what this machine's Nix store offers to members, and what this node `sent` its clients from theirs.
     pub(crate) fn sharing_status(&self) -> SharingStatus {
         let cluster = self.cluster.get();
         let cluster = cluster.as_deref();
@@ -288,7 +289,6 @@ impl Services {
         Some((cache.settings.shared_as?, cluster))
     }
 
-    /// Looks a path up in the cluster's directory.
     fn announced_path(&self, cache: &Cache, hash: &StorePathHash) -> Option<PathInfo> {
         let (shared, cluster) = self.as_shared(cache)?;
         Some(cluster.view.path(shared.id, hash)?.info)

@@ -107,6 +107,7 @@ impl Client {
         self.get("nix-store").await?.json()
     }
 
+    /// Asks, for the build hook, whether Nix should build a derivation or wait for a member that is building it.
     pub(crate) async fn build_advice(&self, request: &BuildAdviceRequest) -> Result<BuildAdvice> {
         self.post("builds/advice", request).await?.json()
     }
@@ -167,7 +168,7 @@ impl Client {
     }
 }
 
-/// Routes about caches and their *pins*, names that protect a path from removal. Neither name needs escaping in a URL.
+/// Routes about caches and *pins*, names that protect a path from removal. Cache and pin names need no URL escaping.
 impl Client {
     pub(crate) async fn caches(&self) -> Result<Vec<CacheView>> {
         self.get("caches").await?.json()
@@ -378,7 +379,7 @@ impl Client {
         self.call(call.without_timeout()).await?.json()
     }
 
-    /// Lists the nodes that a name or id prefix in `quarantine --by-member` may mean.
+    /// Lists the ids and names of nodes, against which the command `quarantine --by-member` resolves its argument.
     pub(crate) async fn known_nodes(&self, name: &CacheName) -> Result<Vec<NodeIdAndName>> {
         let call = ApiRequest::new(Method::GET, &format!("caches/{name}/pushers"));
         self.call(call.without_timeout()).await?.json()
@@ -522,7 +523,7 @@ impl Client {
         self.call(call.without_timeout()).await?.json()
     }
 
-    /// Applies a ticket to a node that is a member of its cluster already.
+    /// Gives a ticket's rights to a node that is a member of its cluster already.
     pub(crate) async fn redeem(&self, request: &JoinRequest) -> Result<TicketRedeemReply> {
         let call = ApiRequest::post("cluster/redeem", request).without_timeout();
         self.call(call).await?.json()
@@ -620,7 +621,7 @@ impl Client {
         parse_bitmap(&reply.body, count).map_err(ClientError::bad_response(&reply.request))
     }
 
-    /// Uploads chunks. `body` contains records in the [`attic_node_core::api::wire`] format.
+    /// Uploads chunks, as records in the [`attic_node_core::api::wire`] format. `written` counts the bytes sent so far.
     pub(crate) async fn put_chunks(
         &self,
         session: &str,

@@ -31,7 +31,7 @@
 //! | 410 | `TicketUsedUp` | the ticket admitted as many nodes as it may |
 //! | 504 | `NobodyReached` | no member replied; the message lists the addresses tried |
 //!
-//! These routes never report which member stores a path; paths are listed per cache.
+//! These routes never report which member stores a path; paths are listed per cache. Times are seconds since 1970.
 
 use std::fmt::{Debug, Display, Formatter, Result as FmtResult};
 
@@ -117,7 +117,7 @@ pub struct JoinRequest {
     /// Whether the node leaves again soon, like that of a CI job. It then promises to keep nothing.
     #[serde(default, skip_serializing_if = "is_default")]
     pub temporary: bool,
-    /// The only cache that the node will use, besides `pull`. If set, the join waits for no other cache's key.
+    /// If set, the join waits only for the keys of this cache and of those in `pull`, as the node will use no others.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cache: Option<CacheName>,
     /// Further caches that it will read.
@@ -273,7 +273,7 @@ pub struct ClusterView {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revoked: Option<RevocationEvidence>,
     /// Whether this node's records are ignored because two versions of its log exist. That happens if its data
-    /// directory was copied, or restored while no peer could report the log's end. Also set while a copy runs.
+    /// directory was copied, or restored while no peer could report the log's end. Also set while a clone of it runs.
     #[serde(default, skip_serializing_if = "is_default")]
     pub forked: bool,
     /// Whether the membership outlasts the certificate's expiry, because the cluster key itself has signed it.
@@ -396,7 +396,7 @@ pub struct ClusterStatus {
     /// See [`ClusterView::lasting`].
     #[serde(default, skip_serializing_if = "is_default")]
     pub lasting: bool,
-    /// The number of administrators that have taken up their rights; 0 if only an older version has the cluster key.
+    /// The number of administrators whose certificate has that right; 0 if only an older version has the cluster key.
     #[serde(default)]
     pub admins: u64,
     /// Whether an administrator has written a backup.
@@ -739,7 +739,7 @@ pub struct RestoreFromBucketReply {
     pub name: String,
     /// Logs of members that were found.
     pub logs: u64,
-    /// Log segments, and entries of the keepers' journals that carry them, that were damaged.
+    /// The number of damaged log segments, plus that of damaged bucket objects in which keepers had saved segments.
     pub refused: u64,
     /// Log segments that follow a gap; their records are lost.
     #[serde(default)]

@@ -1,9 +1,9 @@
 //! Detects paths that the S3 bucket has lost. Members publish paths as *records* (with ids called *dots*) in their
 //! logs, and a *keeper*, a member that writes the bucket, announces a record as *durable* once it has uploaded its NAR.
-//! The local *index* of the bucket must then have the NAR, in *packs* (bundles of chunks).
+//! This node's *index* of the bucket's *packs* (bundles of chunks) must then have the NAR after its next refresh.
 //!
 //! Comparing all paths with the index takes long. So each refresh of the index checks a sample, and all paths are
-//! counted only if the bucket is empty or has shown a *sign* of a loss, such as a sampled record that is missing.
+//! checked only if a loss is *suspected*: the bucket is empty, or has shown a *sign* such as a missing sampled record.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,7 +29,6 @@ pub(super) struct LostPathDetector {
 /// Durable records that the index must have after its next refresh.
 pub(super) struct RecordSample {
     records: Vec<RecordId>,
-    /// The number of vanished packs when it was taken.
     vanished: u64,
 }
 
@@ -44,7 +43,8 @@ impl LostPathDetector {
     }
 
     /// Picks the records to check. Call it before a refresh of the index, which must then find all of them. If more
-    /// packs have vanished, it adds records that are missing now, since the refresh may find their NARs in other packs.
+    /// packs have vanished, it adds the records that are missing now. These prove no loss until the refresh has missed
+    /// them too, because another keeper may have moved their NARs to new packs.
     pub(super) async fn take_sample(&mut self, keepers: Vec<NodeId>) -> RecordSample {
         let mut records = self.sample_durable(keepers).await;
         let vanished = self.writer.bucket.losses.vanished_packs();
@@ -69,8 +69,8 @@ impl LostPathDetector {
         }
     }
 
-    /// Counts the missing paths if a loss is suspected and the index was rebuilt since its last sign. A keeper also
-    /// queues them for another upload. The pause until the next count grows with the time that this one took.
+    /// Counts the missing paths if a loss is suspected and the index is *current*: rebuilt from a full listing since
+    /// the last sign. A keeper also queues them for upload. The pause until the next count grows with this one's time.
     pub(super) async fn count_missing(&mut self) {
         let losses = &self.writer.bucket.losses;
         let begun = Instant::now();

@@ -1,7 +1,7 @@
 //! Attaches uploaded build logs and realisations to their store paths, so that these *attachments* are copied and
 //! deleted with the paths. It also *announces* debug links (`debuginfo/<build id>`, which point into a NAR): it writes
-//! them to the record log that all members read. Later runs skip the uploads in `orphans`: build logs without a path,
-//! and debug links that are announced already. Each entry is a cache's `serial` (a local id) and a key in the store.
+//! them to the record log that all cluster members read. Two kinds of uploads stay unattached, and are added to a set
+//! that later runs skip: build logs that match no path, and debug links that are announced already.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -52,18 +52,19 @@ impl Worker for AttachmentLinker {
     }
 }
 
-/// Attaches all uploads whose paths are known, if a run was requested since the last. A failure renews the request.
+/// Attaches all uploads whose paths are known. It runs only if an upload, the node's start or a failure requested it.
 pub(crate) async fn attach_uploads(jobs: &Arc<JobContext>) -> Result<(), StoreError> {
     let jobs = Arc::clone(jobs);
     let attached = blocking(move || {
         let unattached = &jobs.local.unattached_uploads;
-        let mut orphans = unattached.orphans.lock();
+        // Each entry is a cache's `serial` (its local id) and the upload's key, which is its URL path in that cache.
+        let mut to_skip = unattached.orphans.lock();
         if !unattached.take_request() {
             return Ok(());
         }
         for cache in jobs.local.caches.snapshot().values() {
-            attach_in_cache(&jobs, cache, &mut orphans)
-                .and_then(|()| announce_debug_links(&jobs, cache, &mut orphans))
+            attach_in_cache(&jobs, cache, &mut to_skip)
+                .and_then(|()| announce_debug_links(&jobs, cache, &mut to_skip))
                 .inspect_err(|_| unattached.request_search())?;
         }
         Ok(())
@@ -95,11 +96,11 @@ pub(crate) fn detach_evicted(jobs: &JobContext) -> Result<(), StoreError> {
     Ok(())
 }
 
-/// Attaches one cache's uploads, and queues them to be announced. Logs that match no path are added to `orphans`.
+/// Attaches one cache's uploads, unless it is destroyed meanwhile, and queues them to be announced to the cluster.
 fn attach_in_cache(
     jobs: &JobContext,
     cache: &Cache,
-    orphans: &mut BTreeSet<(u32, String)>,
+    to_skip: &mut BTreeSet<(u32, String)>,
 ) -> Result<(), StoreError> {
     let local = &*jobs.local;
     let cluster = jobs.cluster.get();
@@ -112,14 +113,14 @@ fn attach_in_cache(
         },
     };
     let mut logs = local.store.unattached_keys(&cache.name, LOGS)?;
-    logs.retain(|key| !orphans.contains(&(cache.serial, key.clone())));
+    logs.retain(|key| !to_skip.contains(&(cache.serial, key.clone())));
     let mut matched = paths.match_realisations()?;
     matched.extend(paths.match_logs(&mut logs)?);
     for batch in matched.chunks(ATTACHMENTS_PER_WRITE) {
         let attach = || local.store.attach(&cache.name, batch);
         cache.lifecycle.while_alive(attach).transpose()?;
     }
-    orphans.extend(logs.into_iter().map(|key| (cache.serial, key)));
+    to_skip.extend(logs.into_iter().map(|key| (cache.serial, key)));
     if let Some(cluster) = jobs.cluster.get()
         && let Some(id) = cache.settings.shared_as
     {
@@ -130,11 +131,11 @@ fn attach_in_cache(
     Ok(())
 }
 
-/// Announces the debug links that are not in `done`, and adds them to it. One that cannot be announced yet stays out.
+/// Announces the debug links that are not in `to_skip`, and adds them to it once their records are written.
 fn announce_debug_links(
     jobs: &JobContext,
     cache: &Cache,
-    done: &mut BTreeSet<(u32, String)>,
+    to_skip: &mut BTreeSet<(u32, String)>,
 ) -> Result<(), StoreError> {
     let local = &jobs.local;
     let id = cache.settings.shared_as;
@@ -147,7 +148,7 @@ fn announce_debug_links(
     let mut announced = Vec::new();
     for key in local.store.unattached_keys(&cache.name, DEBUG_LINKS)? {
         let entry = (cache.serial, key);
-        if !done.contains(&entry)
+        if !to_skip.contains(&entry)
             && let Some(appended) =
                 debug_links::announce_link(&cluster.context, writer, &shared, &entry.1)?
         {
@@ -156,7 +157,7 @@ fn announce_debug_links(
         }
     }
     if log_failure(commit.wait()).is_some() {
-        done.extend(announced);
+        to_skip.extend(announced);
     }
     Ok(())
 }

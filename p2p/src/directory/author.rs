@@ -1,8 +1,10 @@
 //! Tracks how far one node's log has been *folded* (applied to the directory, the cluster's state). A log is a chain of
-//! numbered *segments* of records. A *checkpoint* is a series of segments, its *parts*, that restate the log's live
-//! records under their old *positions* (segment number and index) and replace all earlier segments. A *run* is the
-//! parts of one checkpoint that have arrived. It is *void*, and discarded, if a part is invalid or the series breaks
-//! off. A log *jumps* if a checkpoint arrives without the segments before it.
+//! numbered *segments* of records. A record's *position* is its segment's number and its index there.
+//!
+//! An author compacts its log with a *checkpoint*: a series of segments, its *parts*, that copy the records still in
+//! effect, with their old positions, and replace all earlier segments. A node that was behind may then receive the
+//! checkpoint without the segments before it, which is a *jump*. A checkpoint takes effect only when it is complete
+//! and the other logs that it depends on have arrived. It is discarded if a part is invalid or the series breaks off.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -44,15 +46,15 @@ impl LogTip {
 pub(crate) struct LogDependency {
     /// The log must be received up to this segment, because the dependent log removes records in it.
     pub(crate) received: u64,
-    /// The log must be folded up to here, where its checkpoint has dropped some records. The dependent log has left out
-    /// its removals of them, so they would otherwise come back.
+    /// The log must be folded up to here, where its own checkpoint has dropped some removed records. The dependent
+    /// checkpoint no longer repeats their removals, so with an older state of this log they would come back.
     pub(crate) folded: u64,
 }
 
-/// The parts of a checkpoint, some or all of them.
+/// The parts of one checkpoint that have arrived so far, also called a *run*.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct CheckpointParts {
-    /// Number of the first part.
+    /// The segment number of the first part.
     pub(crate) start: u64,
     part_count: u32,
     /// The position of the first record in each received part. Positions ascend across all parts.
@@ -75,7 +77,7 @@ impl CheckpointParts {
         }
     }
 
-    /// Adds the next part. Returns false, which voids the run, if the segment does not fit.
+    /// Adds part number `part` of `parts`. Returns false if the segment does not fit; the run must then be discarded.
     fn add(&mut self, segment: &Segment, part: u32, parts: u32) -> bool {
         let Some(validated) = self.validate_part(segment, part, parts) else {
             return false;
@@ -122,14 +124,13 @@ impl CheckpointParts {
         self.start + u64::from(self.part_count) - 1
     }
 
-    /// The segment that restates `position` if any does.
+    /// The segment number of the only part that can have a copy of the record at `position`.
     fn segment_of(&self, position: RecordPosition) -> Option<u64> {
         let part = self.firsts.partition_point(|first| *first <= position);
         Some(self.start + part.checked_sub(1)? as u64)
     }
 }
 
-/// A segment's contribution to a checkpoint.
 struct ValidatedPart {
     first: RecordPosition,
     last: RecordPosition,
@@ -145,8 +146,7 @@ pub(crate) struct AuthorLog {
     pub(crate) base: Option<CheckpointParts>,
     /// A checkpoint that is incomplete or waiting for other logs.
     run: Option<CheckpointParts>,
-    /// The last received segment, if it is past the head: part of a checkpoint that jumped, or a
-    /// successor of a waiting checkpoint.
+    /// The last received segment, if it cannot be folded yet: a jump is incomplete, or a checkpoint is waiting.
     ahead: Option<LogTip>,
     /// The latest time of the author's hybrid logical clock, in milliseconds.
     pub(crate) hlc: u64,
@@ -205,7 +205,7 @@ impl RecordQuota {
 pub(crate) enum SegmentFoldAction {
     /// Fold its records.
     Append,
-    /// Nothing: the segment belongs to an incomplete or void checkpoint, or follows one that waits for other logs.
+    /// Nothing: the segment belongs to an incomplete or invalid checkpoint, or follows one that waits for other logs.
     Skip,
     /// A checkpoint is complete and takes effect once its dependencies are met.
     CheckpointComplete,
@@ -223,8 +223,7 @@ impl AuthorLog {
         }
     }
 
-    /// The last received segment. It is past the head while a checkpoint is arriving without its predecessors or
-    /// waiting for other logs.
+    /// The last received segment, whether it is folded or not.
     pub(crate) fn received(&self) -> LogTip {
         self.ahead.unwrap_or(self.head)
     }
@@ -277,7 +276,7 @@ impl AuthorLog {
         }
     }
 
-    /// Advances to `segment`, whose position was already checked.
+    /// Advances to `segment`. The caller has checked that it is next in the chain, or a valid part of a jump.
     pub(crate) fn advance(&mut self, segment: &Segment) -> SegmentFoldAction {
         let head = segment.head();
         self.hlc = self.hlc.max(head.hlc);
@@ -287,6 +286,7 @@ impl AuthorLog {
                 SegmentFoldAction::Skip
             }
             SegmentKind::Append => {
+                // An ordinary segment after an incomplete checkpoint means that the author has abandoned that.
                 self.run = None;
                 self.ahead = None;
                 self.head = LogTip::from_segment(segment);
@@ -296,8 +296,8 @@ impl AuthorLog {
         }
     }
 
-    /// Adds a part of a checkpoint. In a log without a gap, the head moves over an incomplete or void run. After a
-    /// jump, and for a complete run, only `ahead` moves, since the checkpoint has yet to take effect.
+    /// Adds a part of a checkpoint. Without a jump, `head` moves over it: parts only hold copies, so the state is still
+    /// current. After a jump, and for the final part, only `ahead` moves, since the checkpoint has yet to take effect.
     fn advance_run(&mut self, segment: &Segment, part: u32, parts: u32) -> SegmentFoldAction {
         let seq = segment.head().seq;
         if part == 0 {
@@ -321,6 +321,7 @@ impl AuthorLog {
     }
 }
 
+/// Finds what a segment needs of other logs: the records that it removes (`dots` are their ids), and its `DependsOn`.
 pub(crate) fn log_dependencies(segment: &Segment) -> BTreeMap<NodeId, LogDependency> {
     let mut needs: BTreeMap<NodeId, LogDependency> = BTreeMap::new();
     // Most records have no dependencies, so skip decoding them.

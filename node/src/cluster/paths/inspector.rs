@@ -25,7 +25,7 @@ use crate::cluster::paths::promises::CopyCounter;
 use crate::cluster::paths::retention::{PathRetention, RetentionReason};
 use crate::cluster::replica::change_error::LogChangeError;
 
-/// Builds a [`PathPlanInputs`] for paths of one cache. The planner makes one for each batch. It blocks and changes nothing.
+/// Builds the [`PathPlanInputs`] for a batch of paths of one cache. It blocks on the disk, and changes nothing.
 pub(crate) struct PathInspector<'a> {
     pub(crate) announcer: &'a PathAnnouncer,
     pub(crate) attachments: &'a AttachmentTracker,
@@ -102,8 +102,9 @@ impl PathInspector<'_> {
     }
 
     /// Describes how a stored path disagrees with the directory: `status`, plus the inputs that the plan needs then. An
-    /// `Alive` path gets here only if its signatures differ. An `Unrecorded` one is in no log, and `is_doubtful` if it
-    /// may have been removed while this node was away. A *rival* is another version that has won over this one.
+    /// `Alive` path gets here only if its signatures differ, and an `Unverified` one has a record whose key may be yet
+    /// to arrive. An `Unrecorded` one is in no log, and `is_doubtful` if it may have been removed while this node was
+    /// away. A `Replaced` one has lost to a *rival*, another version of the path.
     fn mismatch(&self, row: &PathRow, status: PathStatus) -> Result<PathMismatch, StoreError> {
         let cache = self.cache;
         let PathVersion { hash, nar } = PathVersion::of(&row.info);
@@ -117,9 +118,10 @@ impl PathInspector<'_> {
                 origin,
                 is_signed: is_signed(cache, &row.info),
             },
+            // The coming record may overturn each status below, so the path must not be deleted on their account.
             _ if is_awaiting_record => PathMismatch::AwaitsRecord,
             (PathStatus::Removed, _) => PathMismatch::Removed,
-            // A pin, which protects a path from expiry, counts as a use here.
+            // Another member may have expired the path without knowing that it is used or pinned here. `Use` is either.
             (PathStatus::Expired, _) => PathMismatch::Expired {
                 is_needed: is_needed(RetentionReason::Use)?,
             },
@@ -140,7 +142,7 @@ impl PathInspector<'_> {
     }
 
     /// For a node that has left its cluster and just joined again, tells whether a path was pushed before or after it
-    /// left (after, if that time is unknown). Returns `None` otherwise, or if the path's removal may be forgotten.
+    /// left (after, if unknown, as `None` sorts first). Returns `None` otherwise, or if its removal may be forgotten.
     fn rejoin_origin(&self, row: &PathRow) -> Option<RejoinedPathOrigin> {
         if self.trigger != PlanTrigger::Rejoin || left_long_ago(self.cache) >= Some(row.pushed_at) {
             None

@@ -1,7 +1,7 @@
 //! Runs [`plan`] on this node's paths, and executes the resulting actions that need no other member. A plan compares a
 //! stored path with the *directory*, the state that follows from the records in all members' replicated logs. A
-//! *promise* is this node's record that it keeps a path, and a *rival* is another NAR of the path that has won.
-//! *Attachments* are a path's build logs and realisations. The *outbox* lists the paths that wait to be announced.
+//! *promise* is this node's record that it keeps a path, and *attachments* are a path's build logs and realisations. To
+//! *announce* a path is to write its record. The *outbox* lists the paths that wait for that.
 //!
 //! Call [`PathPlanner::plan_changed_paths`] when paths have changed. It deletes and announces at once, and queues the
 //! paths that need the network. The [jobs](crate::jobs::copies) plan those again, and execute the remaining actions.
@@ -77,7 +77,7 @@ impl PathPlanner {
     }
 
     pub(crate) fn on_records_changed(&self, id: CacheId, hashes: &[StorePathHash]) {
-        // Fresh pushes to this node are replicated first. Only the outbox identifies them, and the loop clears that.
+        // Fresh pushes to this node get copies first. Only the outbox tells them apart, until `clear_if_logged` runs.
         let (pushed, others): (Vec<_>, Vec<_>) = hashes.iter().partition(|hash| {
             self.announcer.pending_cause(id, hash) == Some(AnnounceCause::Pushed)
         });
@@ -86,7 +86,7 @@ impl PathPlanner {
             self.announcer.complete_legacy_removal(id, hash);
             self.announcer.clear_if_logged(id, hash);
             self.expected_records.remove((id, *hash));
-            // Members of older releases confirm their copies by reply, and such a reply may predate a removal.
+            // `older` has the copies that members of older releases have confirmed. These may predate a removal.
             self.promises.older.forget((id, *hash));
         }
         let remaining = self.act(id, &pushed, PlanTrigger::Change);
@@ -94,7 +94,7 @@ impl PathPlanner {
         self.plan_changed_paths(id, &others);
     }
 
-    /// Plans paths that may differ from their records. Those that need a job are queued as `Repeated`: no fresh push.
+    /// Plans paths that may differ from their records. Jobs are queued as `Repeated`, so that fresh pushes go first.
     pub(crate) fn plan_changed_paths(&self, id: CacheId, hashes: &[StorePathHash]) {
         let remaining = self.act(id, hashes, PlanTrigger::Change);
         self.enqueue(id, remaining, AnnounceCause::Repeated);
@@ -105,7 +105,7 @@ impl PathPlanner {
     /// **Errors**: the store or a log fails. Changes that were already made remain.
     pub(crate) fn sweep(&self, depth: SweepDepth) -> Result<(), LogChangeError> {
         let ClusterContext { local, view, .. } = &self.context;
-        // The deepest sweep compares every path with its record, and so spares none whose record is awaited.
+        // The deepest scan reads each path's record. It also ends the exemption of paths whose record never came.
         if depth == SweepDepth::Records {
             self.expected_records.clear();
         }
@@ -165,7 +165,7 @@ impl PathPlanner {
         remaining
     }
 
-    /// Plans paths, and executes the actions that need no other member. A path that fails gets [`PathAction::Wait`].
+    /// Like `act`, but returns the failure. A path that fails gets [`PathAction::Wait`], which means to plan it again.
     pub(crate) fn try_plan_paths(
         &self,
         id: CacheId,
@@ -230,13 +230,12 @@ impl PathPlanner {
         is_awaiting_record(&self.announcer, &self.expected_records, path)
     }
 
-    /// Returns the number of paths that this node keeps without a record, since it may not announce them.
     pub(crate) fn count_unrecorded_paths(&self) -> u64 {
         self.unrecorded.lock().len() as u64
     }
 
     /// Returns `None` while the cluster ignores this node's log (it has *forked* into conflicting versions, or belongs
-    /// to an ended CI job and is *forgotten*), or the cache still has to [`rejoin`](Self::rejoin) (`left` is set).
+    /// to an ended CI job and is *forgotten*), or the node had `left` and the cache awaits [`rejoin`](Self::rejoin).
     fn cache_to_plan(&self, id: CacheId) -> Option<SharedCache> {
         let ClusterContext { local, view, .. } = &self.context;
         let cache = local.caches.find_shared(&id)?;
@@ -273,7 +272,7 @@ impl PathPlanner {
         if let Some(stored) = &state.stored
             && stored.mismatch.is_none()
         {
-            // The store hides a path whose deletion has failed, but the path may have been pushed again since.
+            // The store hides a removed path that it failed to delete. This one is valid again, so it may be served.
             store.stop_withholding(&cache.name, &hash);
         }
         let actions = plan(&state);
@@ -304,12 +303,14 @@ impl PathPlanner {
             }
             (PathAction::Promise, Some(row)) => {
                 let version = PathVersion::of(&row.info);
+                // The promise is written in the background. Like `detach` below, `drop` only skips the wait for that.
                 drop(self.promises.promise(cache, &[version])?);
             }
             (PathAction::ReportUnrecorded, _) => {
                 self.unrecorded.lock().insert((cache.id, hash));
             }
             (PathAction::RemoveRival(record), _) => {
+                // A *rival* is another NAR of the path that has won. No member has this one, so its record is removed.
                 let reason = RemovalReason::Expired;
                 self.announcer.remove_records(&[record], reason).detach();
             }

@@ -65,12 +65,12 @@ pub(crate) enum CollectError {
     PacksRemain(usize),
 }
 
-/// Runs a collection. The records in `gone` count as dead, which lets a dry run predict the effect of expiry.
+/// Runs a collection. The records in `assumed_dead` count as removed, so that a dry run can predict expiry's effect.
 pub(super) async fn collect(
     writer: &Arc<BucketUploader>,
     journals: &mut JournalCache,
     request: BucketGcRequest,
-    gone: HashSet<RecordId>,
+    assumed_dead: HashSet<RecordId>,
 ) -> Result<BucketGcReply, CollectError> {
     let bucket = &writer.bucket;
     // `journal_logs` copies all new segments to this keeper's journal, and returns false if that is not open yet.
@@ -82,14 +82,14 @@ pub(super) async fn collect(
         writer,
         bucket,
         request,
-        gone,
+        gone: assumed_dead,
     };
-    let (others, own) = run.read_all_condemnations().await?;
+    let (condemned_by_others, collector) = run.read_all_condemnations().await?;
     run.read_journals(journals).await?;
-    let mut plan = run.plan(journals, &others).await?;
+    let mut plan = run.plan(journals, &condemned_by_others).await?;
     // Packs that are marked as damaged count as lost. If some prove intact on another read, the plan is out of date.
     if !request.dry_run && has_lost_packs(&plan) && bucket.clear_intact_packs().await? > 0 {
-        plan = run.plan(journals, &others).await?;
+        plan = run.plan(journals, &condemned_by_others).await?;
     }
     if !request.dry_run {
         // The plan relies on records that remove paths, which must survive the loss of this node.
@@ -100,10 +100,10 @@ pub(super) async fn collect(
     let mut deletable = run.update_grace_periods(&plan, &mut reply)?;
     if !request.dry_run {
         if plan.to_delete().is_err() {
-            // Nothing new is condemned, but earlier deletions are finished, because they were safe to start.
+            // A safety check has failed. Nothing new is condemned, but earlier deletions were safe, and are finished.
             deletable.clear();
         }
-        run.drive(own, deletable, &plan, journals, &mut reply)
+        run.drive(collector, deletable, &plan, journals, &mut reply)
             .await?;
         if plan.abort_reasons.is_empty() {
             reply.rewritten = run.rewrite_sparse(&plan, journals).await?;
@@ -157,7 +157,6 @@ fn describe_abort(stop: &AbortReason, lost: &[StorePath]) -> String {
     }
 }
 
-/// Returns whether a durable record needs packs that are gone.
 fn has_lost_packs(plan: &CollectionPlan) -> bool {
     let mut stops = plan.abort_reasons.iter();
     stops.any(|stop| matches!(stop, AbortReason::Lost { .. }))
@@ -220,7 +219,7 @@ impl CollectionRun<'_> {
         Ok(())
     }
 
-    /// Records an entry's log positions and keeps the segments missing locally.
+    /// Notes how far the journals reach in each member's log (`journaled`), and keeps the segments this node lacks.
     fn record_segments(&self, journals: &mut JournalCache, entry: JournalEntry) {
         // A member that is no keeper could journal forged segments, to make this node seem behind and stop collecting.
         let is_from_keeper = self.writer.context.view.is_keeper(entry.keeper);
@@ -298,8 +297,8 @@ impl CollectionRun<'_> {
         })
     }
 
-    /// Returns the garbage packs whose grace period is over. Except in a dry run, it saves when each pack became
-    /// garbage, and whether it is exempt from the limit on the share of packs that one run may delete.
+    /// Returns the garbage packs whose grace period is over. Except in a dry run, it saves in the local `dead_packs`
+    /// file when each became garbage, and whether it is exempt from the limit on the share that one run may delete.
     fn update_grace_periods(
         &self,
         plan: &CollectionPlan,
@@ -315,7 +314,7 @@ impl CollectionRun<'_> {
         let garbage = plan.packs.iter().filter(|(_, state)| state.is_garbage());
         for (listed, state) in garbage {
             let known = before.get(&listed.pack);
-            // A replaced pack's data is all in other packs. It stays exempt even after the records that show this die.
+            // Deleting a replaced pack loses nothing. The exemption is kept, as later plans may not see it as replaced.
             let is_exempt = self.request.force || *state == PackState::Replaced;
             let dead = DeadPack {
                 since: known.map_or(now, |dead| now.min(dead.since)),
@@ -359,6 +358,7 @@ impl CollectionRun<'_> {
                         return Err(CollectError::NotReady);
                     }
                     let key = write.key(&self.writer.context.me, u32::from_le_bytes(random()));
+                    // This publishes the next version of this keeper's two sets of packs, the condemned and the doomed.
                     let sets = write.condemnations().clone();
                     reply.saved += take(&mut under_review).difference(&sets.doomed).count() as u64;
                     let bytes = Signed::new(sets, &self.writer.context.local.identity()).encode();
@@ -377,6 +377,8 @@ impl CollectionRun<'_> {
                         step.unreadable()
                     }
                 }
+                // A record that needs a condemned pack may have a second copy in other packs. The next three steps
+                // check that no keeper has condemned those packs, and that they are intact.
                 Collector::List(list) => {
                     let keys = keys(&*self.bucket.remote, CONDEMNATIONS).await?;
                     list.listed(keys.iter().map(String::as_str))
@@ -390,7 +392,6 @@ impl CollectionRun<'_> {
                     }
                 }
                 Collector::CheckPacks(step) => {
-                    // A live record can do without a condemned pack only if the packs that replace it are intact.
                     let existing = self.listed(step.packs()).await?;
                     self.bucket.read_damage_marks().await?;
                     step.checked(&(&existing - &self.bucket.damaged_packs()))

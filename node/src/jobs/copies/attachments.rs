@@ -49,7 +49,6 @@ pub(crate) struct AttachmentCopier {
 pub(crate) struct UntransferredAttachment {
     pub(crate) path: PathKey,
     pub(crate) key: String,
-    /// Whether a member is fetching it.
     pub(crate) is_in_transfer: bool,
 }
 
@@ -140,7 +139,7 @@ impl AttachmentCopier {
         nodes
     }
 
-    /// Fetches and stores one attachment for each key in `records`. Returns whether all were stored.
+    /// Fetches one attachment for each key, which may have several `records`. Returns whether all were stored.
     async fn fetch(
         self: &Arc<Self>,
         cache: &SharedCache,
@@ -224,7 +223,7 @@ impl AttachmentCopier {
         Ok(untaken)
     }
 
-    /// Announces and lists the attachments of those paths that still have a record, whatever its signatures.
+    /// Announces and lists the attachments of the paths that the cluster still has. Their signatures are not verified.
     fn offer(&self, paths: &[PathKey]) -> Result<AttachmentOffer, LogChangeError> {
         let ClusterContext { local, view, .. } = &self.context;
         let mut live = Vec::new();

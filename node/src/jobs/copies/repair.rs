@@ -1,6 +1,6 @@
 //! Requests more copies from members for the paths that have too few. Such a run is called a *repair*.
 //!
-//! A member replies only once it has started the downloads, which paces the repair. It replies `Working` until it has
+//! A member delays its reply until its downloads start, which paces the repair. It replies `Working` until it has
 //! the path, and then *promises* to keep it. A *search* collects the replies for one path. A *server* is a member that
 //! keeps all paths, a *durable* path is in the cluster's S3 bucket, and a *sole* path is only on this node.
 
@@ -136,6 +136,7 @@ impl CopyRepairer {
             } else {
                 CopyShortageCause::NoMember
             };
+            // Only one reason is reported, and `NoRoom` outranks `NoMember`.
             stuck.reason = stuck.reason.max(Some(reason));
             if search.count_promises() <= 1 {
                 single_copy.push(version.hash);
@@ -175,7 +176,7 @@ impl CopyRepairer {
         stuck.without_capacity += without_capacity as u64;
     }
 
-    /// Runs before the node stops. It tells the cluster of its latest pushes, and has members copy its sole paths.
+    /// Announces the latest pushes before a stop, and has members copy the sole paths. The caller limits the time.
     pub(crate) async fn hand_over_pushes(&self) {
         let context = &self.planner.context;
         let promises = &self.planner.promises;
@@ -195,7 +196,7 @@ impl CopyRepairer {
     }
 
     /// Logs an estimate of the number of sole paths. If their list is cut off at `SOLE_MAX`, all paths with too few
-    /// copies are counted instead. The list also omits the pushes that the cluster has not been told of yet.
+    /// copies are counted instead. The list omits unannounced pushes, so their number is a lower bound as well.
     pub(crate) async fn warn_of_sole_pushes(&self) {
         let context = &self.planner.context;
         let sole = self.planner.promises.blocking(sole_paths).await;
@@ -215,7 +216,7 @@ impl CopyRepairer {
     }
 }
 
-/// Detects whether clients are using the node, from changes in the count of their requests.
+/// Clients count as active for a second after the total number of their requests has changed.
 #[derive(Default)]
 struct ClientActivityDetector {
     requests: Option<u64>,

@@ -15,7 +15,7 @@ use crate::cluster::replica::change_error::LogChangeError;
 /// A callback that announces a cache's pins, which protect paths from deletion. It is called with the first page.
 pub(crate) type AnnouncePinsFn<'a> = &'a dyn Fn(&SharedCache) -> Result<(), LogChangeError>;
 
-/// A guard with exclusive access to the page cursors. `cluster/caches/configs/sharing.rs` announces pages through it.
+/// A guard with exclusive access to the page cursors, so that two callers cannot announce pages at the same time.
 pub(crate) struct PagedAnnouncer<'a> {
     announcer: &'a PathAnnouncer,
     _paging: MutexGuard<'a, ()>,
@@ -52,7 +52,7 @@ impl PagedAnnouncer<'_> {
         Ok(has_more)
     }
 
-    /// Adds the page behind the cursor `after` to the outbox and announces it (`repeat`), then moves the cursor.
+    /// Announces the page behind the cursor `after` (`repeat`), then moves the cursor, or drops it after the last page.
     pub(crate) fn announce_page(
         &self,
         cache: &SharedCache,
