@@ -64,7 +64,7 @@ pub(crate) struct ClusterSources {
 }
 
 /// Whether this machine's Nix store is a source for a client. It is `Hidden` from a client on this machine, which has
-/// that store already. Code that treats local clients differently therefore tests for `Hidden` too.
+/// that store already. So `Hidden` also serves to recognise a local client, and `Served` a remote one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum OwnNixStoreUse {
     Hidden,
@@ -76,14 +76,14 @@ struct RankedSource {
     source: Arc<dyn PathSource>,
     /// How long the earlier sources may look for a narinfo before this one is queried too.
     head_start: Duration,
-    /// True for the peers and the bucket, which have the cache's pushed paths as identical *frames* (zstd chunks).
-    /// A narinfo from either is used at once. One from another source is used only if all earlier sources miss.
+    /// True for the peers and the bucket. Both store the cache's own paths, as the same *frames* (compressed chunks),
+    /// so a narinfo from either is used at once. One from another source is used only if all earlier sources miss.
     has_cache_paths: bool,
 }
 
 /// The way in which a missing NAR can be served to a client.
 pub(crate) enum ResolvedNar<T> {
-    /// The NAR is streamed from a source. It has the result of `resolve_nar`'s callback, and a reader of its range.
+    /// The NAR is streamed from a source. It has the value from `resolve_nar`'s `choose_range`, and the range's reader.
     Remote(T, Option<RemoteNarReader>),
     /// The NAR is in the store now, and the handle protects it from collection.
     Stored(DownloadHandle),
@@ -192,21 +192,20 @@ impl PathResolver {
         find_path(&self.cache_sources(cache).await, cache, hash).await
     }
 
-    /// Returns whether the URL of a stored NAR should name its path, so that a source can find the NAR again after it
-    /// was collected.
+    /// Whether a stored NAR's URL should name its path, by which an upstream can find the NAR after it was collected.
     pub(crate) fn needs_path_in_url(&self, cache: &Cache) -> bool {
         self.upstreams.has_any_for(cache)
     }
 
     /// Finds a source that delivers a NAR, and waits for its first bytes. A prefetched download, `started`, is tried
     /// first, then each source where it expects the NAR (`Likely`), and then everywhere else (`LastResort`).
-    /// `select` gets the NAR's description and its path, and returns the range to read, or `None` if no body is needed.
+    /// `choose_range` returns any value for the caller, and the range of the NAR to read, or `None` for no body.
     pub(crate) async fn resolve_nar<T>(
         &self,
         query: &NarQuery,
         own: OwnNixStoreUse,
         started: Option<EarlyDownload>,
-        select: impl Fn(&DownloadSpec, &PathInfo) -> (T, Option<Range<u64>>),
+        choose_range: impl Fn(&DownloadSpec, &PathInfo) -> (T, Option<Range<u64>>),
     ) -> Option<ResolvedNar<T>> {
         let wait_until = Instant::now() + WAIT_MAX;
         let mut failed_prefetch = None;
@@ -214,7 +213,7 @@ impl PathResolver {
             && self.may_use(query, &path, &download).await
         {
             let nar = &*path.nar;
-            let (selected, range) = select(&nar.spec(), &path.info);
+            let (selected, range) = choose_range(&nar.spec(), &path.info);
             let Some(range) = range else {
                 return Some(ResolvedNar::Remote(selected, None));
             };
@@ -239,7 +238,7 @@ impl PathResolver {
         for scope in [SearchScope::Likely, SearchScope::LastResort] {
             if scope == SearchScope::LastResort
                 && let Some(path) = self.find_without_holder(query, own).await
-                && let Some(resolved) = self.open(path, query, own, &select, wait_until).await
+                && let Some(resolved) = self.open(path, query, own, &choose_range, wait_until).await
             {
                 return Some(resolved);
             }
@@ -255,7 +254,7 @@ impl PathResolver {
                 if failed_prefetch == Some(path.nar.spec().key) {
                     continue;
                 }
-                match self.open(path, query, own, &select, wait_until).await {
+                match self.open(path, query, own, &choose_range, wait_until).await {
                     Some(ResolvedNar::Busy) => busy = Some(ResolvedNar::Busy),
                     Some(resolved) => return Some(resolved),
                     None => {}
@@ -265,8 +264,8 @@ impl PathResolver {
         busy
     }
 
-    /// Returns whether a prefetched download has the requested encoding. A race also needs a path that is not *barred*
-    /// (removed, quarantined or private), since its public cache knows nothing of that.
+    /// Returns whether a prefetched download has the requested encoding. A race is also refused if the path is *barred*
+    /// (removed, quarantined or private), since the public cache would deliver it regardless.
     async fn may_use(
         &self,
         query: &NarQuery,
@@ -302,15 +301,16 @@ impl PathResolver {
         path: RemotePath,
         query: &NarQuery,
         own: OwnNixStoreUse,
-        select: &impl Fn(&DownloadSpec, &PathInfo) -> (T, Option<Range<u64>>),
+        choose_range: &impl Fn(&DownloadSpec, &PathInfo) -> (T, Option<Range<u64>>),
         wait_until: Instant,
     ) -> Option<ResolvedNar<T>> {
         let spec = path.nar.spec();
         if spec.len(query.encoding).is_none() {
-            // The client wants the compressed NAR that was once here. This source lacks frames; storing creates them.
+            // The client's narinfo dates from when this node stored the NAR, so it wants the compressed form. This
+            // source cannot supply that, but storing the NAR compresses it again.
             return self.open_stored(path, wait_until).await;
         }
-        let (selected, range) = select(&spec, &path.info);
+        let (selected, range) = choose_range(&spec, &path.info);
         let Some(range) = range else {
             // Without a download, only a source that is sure to have the NAR may report it.
             if !path.is_confirmed {
@@ -362,7 +362,7 @@ impl PathResolver {
         stored.ok()?
     }
 
-    /// Finds and stores a path that a client assumes to be here, because its narinfo was served.
+    /// Finds and stores a path whose NAR a pushing client has left out, because this node has served its narinfo.
     pub(crate) async fn store_nar(&self, query: &NarQuery) -> Option<DownloadHandle> {
         // The result is not needed: the lookup queries the peers, in case their announcement has not arrived yet.
         self.published_path(&query.cache, query.path?).await;

@@ -1,5 +1,5 @@
 //! Tracks whether each peer is responsive, and how fast it is. A *link* is this state, which all connections and
-//! requests to one peer share. A *line* is a physical path, such as this node's uplink, that several links may share.
+//! requests to one peer share. Several links may share one physical network path, such as this node's uplink.
 //!
 //! A request has no deadline of its own, since it may be queued behind others. It fails when the link *stalls*: it
 //! delivers less than the *lowest rate* (2,000 bytes a second over 30 s), or nothing for the caller's timeout plus the
@@ -65,7 +65,7 @@ impl Default for LinkTable {
 }
 
 impl LinkTable {
-    /// The link to a node. It is silent while the node is not connected.
+    /// The link to a node, which is created if necessary. It makes no progress while the node is not connected.
     pub fn link_to(&self, node: NodeId) -> PeerLink {
         let mut by_node = self.by_node.lock();
         let known = by_node.get(&node).and_then(Weak::upgrade);
@@ -86,7 +86,7 @@ impl LinkTable {
         self.epoch.elapsed()
     }
 
-    /// Whether this node's own traffic fills a slow line on any link, so that TCP may deliver nothing for seconds.
+    /// Whether this node's own traffic fills a slow network path to any peer, so that TCP may pause for seconds.
     pub fn is_congested(&self) -> bool {
         self.by_node
             .lock()
@@ -120,7 +120,7 @@ impl PeerLink {
         reply_unless_stalled(self.wait_until_stalled(timeout), reply).await
     }
 
-    /// Records a request to which a responsive peer replies at once.
+    /// Records a request to which a responsive peer replies at once. The peer then *owes* a reply, for `is_silent`.
     pub fn expect_reply(&self) -> PendingReplyGuard {
         self.peer().expect_reply(self.links.now());
         PendingReplyGuard {
@@ -134,13 +134,14 @@ impl PeerLink {
         self.peer().record_client_failure(self.links.now());
     }
 
-    /// Whether the peer owes a reply, and its link has made no progress for `timeout`.
+    /// Whether the peer owes a reply, and a `wait` with this `timeout` that began at the request would have given up.
     pub fn is_silent(&self, timeout: Duration) -> bool {
         let since = self.peer().awaiting_since(self.links.now());
         since.is_some_and(|since| self.is_stalled(self.links.epoch + since, timeout))
     }
 
-    /// Whether the peer has been silent for longer than any request waits. A frozen peer may stay connected a minute.
+    /// Like `is_silent`, with the timeout that fails a request. It reveals a frozen peer, which may stay connected for
+    /// a minute.
     pub fn is_asleep(&self) -> bool {
         self.is_silent(REQUEST_DEADLINE)
     }
@@ -165,7 +166,7 @@ impl PeerLink {
         self.peer().speed.record(sample, std::time::Instant::now());
     }
 
-    /// The speed of the connection that was opened at `connected_at`, whose lowest round trip is `round_trip`.
+    /// The measured speed. Samples from before `connected_at` are dropped, and `round_trip`, the lowest one, is noted.
     pub fn speed(&self, connected_at: std::time::Instant, round_trip: Duration) -> LinkSpeed {
         let mut peer = self.peer();
         peer.speed.forget_before(connected_at);
@@ -189,7 +190,8 @@ impl PeerLink {
         self.progress().silence(self.links.now(), Duration::ZERO)
     }
 
-    /// A snapshot of the link's progress. Distant peers share the uplink, so their traffic adds to each other's delay.
+    /// A snapshot of the link's progress. Peers beyond the LAN (`is_far`) share the uplink, so traffic from the others
+    /// lengthens the expected delay of such a peer.
     pub fn progress(&self) -> LinkProgress {
         let progress = self.peer().progress;
         if progress.is_far() {
@@ -253,8 +255,8 @@ impl PeerLink {
         if at > now || timeout < REQUEST_DEADLINE {
             return epoch + at;
         }
-        // Before a request fails, the expected delay is extended if other links congest the line. A timeout below
-        // `REQUEST_DEADLINE` gets no such extension, since its caller only moves on to another peer.
+        // The request is about to fail, so congestion on other links now excuses even a peer on the LAN. A timeout
+        // below `REQUEST_DEADLINE` gets no such second chance, since its caller only moves on to another peer.
         let with_others = self.with_other_links(progress);
         epoch + with_others.stalls_at(now, since - epoch, timeout)
     }

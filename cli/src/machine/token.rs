@@ -23,7 +23,7 @@ use crate::nix::settings::{NixSettings, is_netrc_ignored_by_daemon, locations_of
 use crate::nix_conf::{cache_name, is_same_cache};
 use crate::ui::Ui;
 
-/// Puts a token for `cache` into `desired`. `own_conf` is the user's nix.conf, or `None` to set up the whole system.
+/// Puts a token for `cache` into `desired`. `user_conf` is the user's nix.conf, or `None` to set up the whole system.
 /// If the client is the node's admin, it creates a token. Otherwise its own token is used, narrowed to pulling.
 /// `as_root` is the current command with sudo, which an error may suggest.
 pub(crate) async fn store(
@@ -31,7 +31,7 @@ pub(crate) async fn store(
     client: &Client,
     desired: &mut MachineSetup,
     cache: &CacheName,
-    own_conf: Option<&Path>,
+    user_conf: Option<&Path>,
     as_root: Option<&str>,
 ) -> Result<()> {
     let refuse = |cause: &str, hint: &str| {
@@ -41,7 +41,7 @@ pub(crate) async fn store(
             hint: hint.to_owned(),
         })
     };
-    let settings = if own_conf.is_some() {
+    let settings = if user_conf.is_some() {
         NixSettings::of_user()
     } else {
         NixSettings::of_system()
@@ -53,7 +53,7 @@ pub(crate) async fn store(
         Some(command) => format!("if all users of this machine may read it, run: {command}"),
         None => "set Nix's netrc-file to a file that root can write".to_owned(),
     };
-    if own_conf.is_some() && is_netrc_ignored_by_daemon() {
+    if user_conf.is_some() && is_netrc_ignored_by_daemon() {
         return refuse(
             "the Nix daemon takes none from a user who is not in its trusted-users",
             &hint,
@@ -61,7 +61,7 @@ pub(crate) async fn store(
     }
     let used = SubstituterUrls::after(&MachineSetup::default(), desired);
     let file = NetrcFile::of(&settings);
-    let writable = file.clone().writable(own_conf);
+    let writable = file.clone().writable(user_conf);
     let Some(tokens) = writable.and_then(|file| desired.tokens_in(&file)) else {
         let cause = format!("this user cannot write {}", file.path().display());
         return refuse(&cause, &hint);
@@ -119,12 +119,12 @@ fn warn_of_replaced(ui: &Ui, used: &SubstituterUrls, host: &str, old: &str, new:
     }
 }
 
-/// Gives Nix the client's own token for the duration of a CI job, whatever it allows. It would hide the machine's
-/// token, so it is left out if that one reads the cache from the same node.
+/// Gives Nix the client's own token, with all its rights, for the duration of a CI job. That entry overrides the
+/// machine's token for the host, so it is left out if Nix already uses this cache with a token that can read it.
 pub(crate) fn store_for_job(
     client: &Client,
     settings: &NixSettings,
-    own_conf: Option<&Path>,
+    user_conf: Option<&Path>,
     desired: &mut MachineSetup,
     cache: &CacheName,
 ) -> Result<()> {
@@ -132,7 +132,7 @@ pub(crate) fn store_for_job(
         return Ok(());
     };
     let file = NetrcFile::of(settings);
-    let writable = file.clone().writable(own_conf);
+    let writable = file.clone().writable(user_conf);
     let Some(tokens) = writable.and_then(|file| desired.tokens_in(&file)) else {
         return Err(CliError::Incomplete(format!(
             "\"{cache}\" is private, and this user cannot write {}: set Nix's netrc-file to another file",
@@ -152,7 +152,7 @@ pub(crate) fn store_for_job(
 }
 
 /// Removes the right to read the caches at `urls` from Nix's tokens, unless Nix still uses them once `desired` has
-/// replaced `current`. With the last cache the token is removed, even if the node does not respond.
+/// replaced `current`. A token that no cache needs any more is removed, even if the node does not respond.
 pub(crate) async fn withdraw(
     changes: ChangeReporter<'_>,
     client: Option<&Client>,
@@ -188,11 +188,12 @@ async fn withdraw_from(
     let Some(token) = tokens.machine_token(&host) else {
         return Ok(());
     };
-    let mut rest = used.readable_with(token, &host);
-    // If Nix no longer uses any cache at this host, the token is left over, and goes even if it is for another cache.
+    let mut still_needed = used.readable_with(token, &host);
+    // A token stays as it is if it cannot read the cache anyway, or Nix still uses the cache. But if Nix no longer uses
+    // any cache at this host, the token is left over, and is removed whatever it can read.
     let mut hosts = used.0.iter().map(|url| host_of(url));
     let is_left_over = hosts.all(|other| other.as_ref() != Some(&host));
-    if !is_left_over && (!may_pull(token, &cache) || rest.contains(&cache)) {
+    if !is_left_over && (!may_pull(token, &cache) || still_needed.contains(&cache)) {
         return Ok(());
     }
     let mut admin = None;
@@ -201,14 +202,14 @@ async fn withdraw_from(
         && let Ok(about) = client.about().await
     {
         for public in about.caches.iter().filter(|cache| cache.view.public) {
-            rest.remove(&public.view.name);
+            still_needed.remove(&public.view.name);
         }
         admin = about.admin.then_some(client);
     }
-    if rest.is_empty() {
+    if still_needed.is_empty() {
         tokens.set(NetrcLogin::Machine, &host, None);
     } else if let Some(admin) = admin {
-        issue(changes, admin, tokens, &host, &rest, used).await?;
+        issue(changes, admin, tokens, &host, &still_needed, used).await?;
     } else {
         changes.ui.note(format_args!(
             "The token in {} stays for other caches, and can still read \"{cache}\".",
@@ -218,7 +219,8 @@ async fn withdraw_from(
     Ok(())
 }
 
-/// Sets a token that may pull exactly `caches`. The old one stays if this node accepts it with just those rights.
+/// Sets a token that may pull exactly `caches`. The old one stays if this node accepts it with just those rights. If
+/// the node refuses it, it is presumably from another node on the same host, whose caches Nix then loses.
 async fn issue(
     changes: ChangeReporter<'_>,
     admin: &Client,
@@ -294,7 +296,7 @@ struct SubstituterUrls(Vec<String>);
 impl SubstituterUrls {
     /// The URLs that Nix will use once `desired` has replaced `current`.
     fn after(current: &MachineSetup, desired: &MachineSetup) -> Self {
-        // A URL from `current` that no second line of Nix's configuration names goes away, unless `desired` has it too.
+        // Nix's settings still list the URLs of `current`. Those go away, unless another configuration line has them.
         let is_only_ours = |url: &str| {
             let mut caches = current.caches.iter();
             caches.any(|cache| is_same_cache(&cache.substituter.url, url))

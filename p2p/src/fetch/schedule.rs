@@ -18,18 +18,18 @@ use super::{
 use crate::ids::NodeId;
 use crate::peer_stats::{DownloadUrgency, PeerSnapshot, PeerTable};
 
-/// A source that can take another request.
 struct CandidateSource {
     node: NodeId,
     /// How much this source is preferred for the next request; higher is better.
     score: u64,
+    /// The size in bytes of its next request (a *block*), which asks for some or all chunks of one section.
     block_len: u64,
     /// Nearer sources. This source gets no request for a section that one of them has.
     preferred: Vec<NodeId>,
 }
 
 impl FetchScheduler {
-    /// Sends requests until the sources are saturated.
+    /// Sends requests until the sources are saturated, or nothing is left that they may be asked for.
     pub(super) fn schedule(&mut self, now: Duration, peers: &mut PeerTable) {
         self.update_rendezvous(now, peers);
         loop {
@@ -106,8 +106,9 @@ impl FetchScheduler {
         begin < reader.saturating_add(self.read_ahead) || section == self.reader_section()
     }
 
-    /// The sources that can take a request, and that no more urgent download waits for. At the limit of active sources,
-    /// no idle one is added. If this node ranks first for a section, others wait, so a complete source keeps one slot.
+    /// The sources that can take a request, and for which no more urgent download waits (`is_outranked`). An idle one
+    /// needs one of the `ACTIVE_SOURCES_MAX` slots. While this node ranks first for a section, other nodes wait for it
+    /// to fetch that section from a complete source, so one slot is reserved for such a source.
     fn available_sources(&self, now: Duration, peers: &PeerTable) -> Vec<CandidateSource> {
         let reserved_slots = usize::from(self.rendezvous.has_own_section);
         let is_active =
@@ -137,8 +138,8 @@ impl FetchScheduler {
         .collect()
     }
 
-    /// Whether a peer may get a request. A download that a client needs now (`Client`) or soon (`Ahead`) and that has
-    /// no request in flight may exceed the peer's capacity, or a large download would keep the peer to itself.
+    /// Whether a peer may get a request. A download with nothing in flight may exceed the peer's limit, or large ones
+    /// would starve it: always if a client waits, and for a prefetch (`Ahead`) only while the limit is not yet reached.
     fn has_turn(&self, peer: &PeerSnapshot) -> bool {
         let may_begin = match self.urgency {
             DownloadUrgency::Client => true,
@@ -202,8 +203,8 @@ impl FetchScheduler {
         })
     }
 
-    /// Priority of a section beyond the window, lowest first. Started sections lead, since only
-    /// complete ones can be shared; then the rarest, with random tie-breaking.
+    /// The sort key of a section beyond the window. Started sections come first, since only finished ones can be
+    /// shared with peers. Then come those with the fewest sources, with random tie-breaking.
     fn section_priority(&self, section: u32) -> (bool, u16, u64) {
         let untouched = !self.chunks.is_started(section);
         let holders = self.sources.usable_source_count(section);

@@ -1,8 +1,8 @@
 //! Takes a NAR download's requests away from stalled sources, and *hedges* late ones: repeats them at a second source.
 //! A source is a peer or the S3 bucket. Its *tier* is its network distance (`Origin` for the bucket), and its *goodput*
-//! is its measured bytes a second, or 0 if unknown. A *suspect* is briefly silent while another source delivers. A
-//! *stalled* source is silent for longer or very slow, and is *demoted*: for 30 s it gets requests only for sections
-//! (runs of chunks) that no other has.
+//! is its measured bytes a second, or 0 if unknown. A source that is briefly silent while another delivers is a
+//! *suspect*, and is avoided for a moment. One that is silent for longer, or very slow, has *stalled*, and is
+//! *demoted*: for 30 s it gets requests only for sections (runs of chunks) that no other has.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -61,10 +61,10 @@ impl FetchScheduler {
             };
             let slow = goodput > 0 && median.is_some_and(|median| goodput < median / SLOW_FRACTION);
             source.slow_since = slow.then(|| source.slow_since.unwrap_or(now));
-            let slow = source.slow_since.is_some_and(|at| now >= at + SLOW_FOR);
+            let has_stayed_slow = source.slow_since.is_some_and(|at| now >= at + SLOW_FOR);
             // A source that is known to be slow gets the time that its chunks take.
             let timeout = chunk_time(goodput).clamp(STALLED_AFTER, STALLED_AFTER_MAX);
-            if slow || source.is_silent(now, timeout) {
+            if has_stayed_slow || source.is_silent(now, timeout) {
                 source.slow_since = None;
                 stalled.push(node);
             }
@@ -72,8 +72,8 @@ impl FetchScheduler {
         stalled
     }
 
-    /// Returns the suspects. They lose their requests before they count as stalled, because the bytes that a download
-    /// may request twice (`hedge_budget`) would not cover several sources that fall silent at once.
+    /// Returns the suspects. Their requests are cancelled early because hedging is not enough: a download may request
+    /// only `hedge_budget` bytes twice, which would not cover several sources that fall silent at once.
     fn find_suspect_sources(&self, now: Duration, peers: &PeerTable) -> Vec<NodeId> {
         let is_delivering = |(node, source): (&NodeId, &ChunkSource)| {
             is_responsive(source, now) && peers.snapshot(now, node).goodput > 0
@@ -103,8 +103,7 @@ impl FetchScheduler {
         }
         let in_flight = self.requests.in_flight.values();
         let mut requests = in_flight.filter(|request| request.node == node);
-        // A request may move at once to a source that is no farther away. It must first stall or wait for seconds if
-        // the source is farther, or if many nodes share a local source, since replies then queue and would come twice.
+        // `may_move_request` delays a move to a farther source, and any move while many nodes queue at a local source.
         requests.any(|request| {
             self.sources.iter().any(|(other, source)| {
                 *other != node
@@ -115,8 +114,8 @@ impl FetchScheduler {
         })
     }
 
-    /// Whether `other` would have delivered the request while the request's own link was silent, or many times over
-    /// since it was sent. Neither happens if this node's own uplink is the bottleneck, as all sources then queue alike.
+    /// Whether `other` is clearly quicker: it could have delivered the chunks during the current source's silence, or
+    /// many times since the request was sent. Neither holds if this node's uplink is the bottleneck for all sources.
     fn is_outrun(
         &self,
         now: Duration,
@@ -163,6 +162,7 @@ impl FetchScheduler {
         })
     }
 
+    /// Whether a request is older than is usual for its tier, or several times as old if its source is still sending.
     fn is_late(&self, now: Duration, request: &SentRequest) -> bool {
         let Some(source) = self.sources.get(&request.node) else {
             return false;
@@ -245,7 +245,7 @@ const OUTRUN_FACTOR: u32 = 8;
 const SLOW_FRACTION: u64 = 10;
 /// A source that is slow for so long counts as stalled.
 const SLOW_FOR: Duration = Duration::from_secs(2);
-/// A request at a source that does send is late only after this many times the usual time.
+/// After this many times the usual latency, a silent source is a suspect, and a request at a sending one is late.
 const LATE_FACTOR: u32 = 4;
 const SUSPECTED_AFTER: Duration = Duration::from_millis(250);
 const AVOID_SUSPECT_FOR: Duration = Duration::from_secs(1);

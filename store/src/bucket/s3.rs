@@ -136,8 +136,9 @@ impl S3Bucket {
         failure::classify_sdk_error(target, ahead, &self.options.credentials, error)
     }
 
-    /// Sends a request, retrying as the policy allows. `bytes` is the length of its body, which extends the timeouts. A
-    /// put is repeated only after it was throttled or refused, since any other attempt may have written its key.
+    /// Sends a request, retrying as the policy allows. `target` names its operation and key, and its `bytes` of data
+    /// extend the timeouts. A put is repeated only if it was throttled or its access key was refused. Any other attempt
+    /// may still take effect later, and would bring the object back if it had been deleted by then.
     async fn with_retries<T, F>(
         &self,
         target: S3ErrorContext<'_>,
@@ -163,8 +164,8 @@ impl S3Bucket {
             };
             may_be_applied |= failure.may_be_applied();
             let random = getrandom::u32().expect("the system's random source works");
-            let share = f64::from(random) / f64::from(u32::MAX);
-            let pause = self.options.policy.pause(attempt, share, failure.pause());
+            let jitter = f64::from(random) / f64::from(u32::MAX);
+            let pause = self.options.policy.pause(attempt, jitter, failure.pause());
             let may_repeat = if failure.may_be_access_key_error() {
                 self.options.credentials.renew(began).await
             } else if target.operation == BucketOp::Put {
@@ -239,7 +240,7 @@ impl S3Bucket {
         Ok(now)
     }
 
-    /// Reports an attempt's outcome to the limiter and the breaker.
+    /// Reports an attempt's outcome to the limiter and the breaker. An error that is no outage also closes the breaker.
     fn record_attempt(
         &self,
         operation: BucketOp,
@@ -267,7 +268,6 @@ impl S3Bucket {
         }
     }
 
-    /// Records the final error of an operation.
     fn record_failure(&self, target: S3ErrorContext<'_>, error: BucketError) -> BucketError {
         let mut state = self.state.lock();
         let now = SystemTime::now();
@@ -353,7 +353,6 @@ impl S3Bucket {
         Ok(listed.map_err(|reason| invalid_response(target, reason))?)
     }
 
-    /// Converts a list response. Its keys must begin with `full_prefix`.
     fn convert_page(
         &self,
         output: ListObjectsV2Output,

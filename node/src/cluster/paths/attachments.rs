@@ -1,4 +1,4 @@
-//! Announces and tracks *attachments*: the build logs and realisations that belong to the cluster's paths.
+//! Announces and tracks *attachments*: the build logs and realisations of the cluster's paths, stored as *blobs*.
 //!
 //! A member that may write the cache announces each attachment, with its hash, in its replicated log. The *directory*
 //! is the state of all such logs. Every member that has *promised* there to keep the path fetches the attachment, and
@@ -77,11 +77,11 @@ impl AttachmentTracker {
             hashes.extend(view.directory().paths_with_attachments(cache.id));
             for hash in hashes {
                 let stored = local.store.attachments(&cache.name, &hash)?;
-                let is_listed = local.store.listed_path(&cache.name, &hash)?.is_some();
-                // A promised path must have exactly the announced attachments, and so must any other stored path that
-                // has some (`is_listed` includes damaged paths). A path that is not stored must have none.
+                let has_path = local.store.listed_path(&cache.name, &hash)?.is_some();
+                // A promised path must have exactly the announced attachments. Another stored path, even a damaged one,
+                // must have either those or none. A path that is not stored must have none.
                 let is_due =
-                    if self.is_promised_here(&cache, &hash)? || (is_listed && !stored.is_empty()) {
+                    if self.is_promised_here(&cache, &hash)? || (has_path && !stored.is_empty()) {
                         let announced = self.announced(&cache, &hash)?;
                         announced.len() != stored.len()
                             || !stored

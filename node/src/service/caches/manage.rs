@@ -26,7 +26,7 @@ pub(crate) fn find_cache(services: &Services, name: &CacheName) -> Result<Arc<Ca
     cache.ok_or_else(|| CacheError::Absent(name.clone()).into())
 }
 
-/// Creates a cache, and shares it with the cluster if that is requested and allowed. Blocks on the disk.
+/// Creates a cache. Unless `settings.shared` decides, it is shared with the cluster if allowed. Blocks on the disk.
 pub(crate) fn create_cache(
     services: &Services,
     caller: &Caller,
@@ -68,7 +68,6 @@ pub(crate) fn tenant_mark_refusal() -> Failure {
     Failure::new(ErrorKind::Forbidden, message)
 }
 
-/// The reason why this node may not share a cache of this name.
 fn why_not_shared(cluster: &Cluster, name: &CacheName) -> Option<String> {
     let certificate = cluster.members.certificate();
     let is_certified = certificate.is_some_and(|own| own.value().scopes.may_sign(name));
@@ -119,8 +118,8 @@ pub(crate) fn patch_cache(
                     config.set_tenant_mark(is_set);
                 }
             };
-            // The lock excludes other edits. *Adoption* copies the cluster's settings to this node. It is paused, so
-            // that older settings cannot undo `save`.
+            // The lock excludes other edits. The `applier` normally copies (*adopts*) the settings in the log into the
+            // local cache. That is paused during `save`, so that older settings cannot undo it.
             let _editing = cluster.parts.configs.editing.lock();
             if is_for_all {
                 cluster.parts.applier.change_cache(id, None, change)?;
@@ -271,7 +270,7 @@ pub(crate) async fn wait_for_key_journal(services: &Services) {
     }
 }
 
-/// Refuses a retired key. The cluster's logs are checked too, as they know keys retired before this node joined.
+/// Refuses an *ended* (retired) key. The cluster's logs are checked too, for keys retired before this node joined.
 fn refuse_ended(services: &Services, key: &PublicKey) -> Result<(), CacheError> {
     if let Some(cluster) = services.cluster.get()
         && let Some(cache) = cluster
@@ -305,12 +304,12 @@ pub(crate) async fn retire_key(
     let checked = Arc::clone(&cache);
     let owned = services.blocking(move |services| require_ownership(services, &checked).map(drop));
     owned.await?;
-    let unreachable = if force {
+    let if_unfetchable = if force {
         UnfetchablePathPolicy::LosePaths
     } else {
         UnfetchablePathPolicy::KeepKeys
     };
-    match retire_keys(&services.jobs, &cache, keys, unreachable).await? {
+    match retire_keys(&services.jobs, &cache, keys, if_unfetchable).await? {
         paths @ 1.. if !force => Err(Failure::new(
             ErrorKind::Conflict,
             format!(
@@ -346,8 +345,8 @@ fn require_ownership(
 
 /// Returns the cluster of a shared cache that this node may write, or `None` for a local cache.
 ///
-/// **Errors**: 403 if this node may not write the cache; 503 for a few seconds after joining, until
-/// its log shows the permission.
+/// **Errors**: 403 if this node may not write the cache; 503 for a few seconds after joining, while the node itself
+/// (`writer`) knows of its permission, but the replicated logs (`view`) do not show it yet.
 pub(crate) fn require_write_access(
     services: &Services,
     cache: &Cache,

@@ -1,8 +1,8 @@
 //! Finds the builds that would be lost with this machine, and why. A build is *safe* (`WithTeam`) once the S3
 //! bucket or a *server* (a member that keeps all paths) has it, or any other member if there is no server.
 //!
-//! A build moves from the queue of automatic pushes to the `announcer`'s outbox, and then into this node's replicated
-//! log and the cluster's `directory`. They are read in that order, so a build that moves on meanwhile is not missed.
+//! A build waits in the *queue* of automatic pushes, is pushed to a cache, waits in the `announcer`, and is published
+//! in this node's log, which the `directory` indexes. These are read in that order, so a build that moves on is found.
 //! Long lists are only sampled, and the rest is estimated. All functions block on the disk.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -39,7 +39,8 @@ pub(crate) fn find_all(
     let cluster = services.cluster.get()?;
     let target = queue_target(services);
     let mut findings = SoleCopyFindings::default();
-    let mut pushes = false;
+    let mut is_pushing = false;
+    // The queue is counted only once, although every cache passes for its target while that is unknown.
     let mut queued = Some(Vec::from_iter(queue));
     for cache in services.local.caches.shared() {
         let copies = SoleCopyFinder::new(&cluster.parts.promises, cache);
@@ -51,12 +52,12 @@ pub(crate) fn find_all(
         if counter.is_target(target.as_ref())
             && let Some(queued) = queued.take()
         {
-            pushes |= target.is_some() && roots::has_worker(&services.local.data.queue());
+            is_pushing |= target.is_some() && roots::has_worker(&services.local.data.queue());
             counter.add_queued(queued, target.as_ref());
         }
-        pushes = pushes || counter.has_pushed();
+        is_pushing = is_pushing || counter.has_pushed();
     }
-    (pushes || findings.builds.paths() > 0).then_some(findings)
+    (is_pushing || findings.builds.paths() > 0).then_some(findings)
 }
 
 /// Examines the closure of one path. Returns `None` if all of it is safe.
@@ -159,8 +160,8 @@ pub(crate) fn find_unreplicated(
     found
 }
 
-/// Reads the push queue. The system service's queue counts as empty if no process works on it, and neither nix.conf nor
-/// the settings that `install` has saved (`RECORD`) have a hook that fills it, since nothing will then push its paths.
+/// Reads the push queue. The system service ignores a leftover queue that will never be pushed: no process works on it,
+/// and automatic pushes are off both in nix.conf and in the file `RECORD`, where `attic-node install` saves settings.
 pub(crate) fn read_queue(services: &Services) -> Arc<QueueHealth> {
     let dir = services.local.data.queue();
     let queue = services.probes.queue_health(&dir);
@@ -225,9 +226,9 @@ impl<'a> UnreplicatedCounter<'a> {
         })
     }
 
-    /// Counts this node's unsafe pushes. To avoid a full scan, it checks only the paths that are not in the log yet,
-    /// those that the last background scan listed as unsafe, and those logged since that scan. It adds estimates for
-    /// the paths that did not fit that list, and for those of a newly shared cache that the announcer has yet to read.
+    /// Counts this node's pushes that are not safe. To avoid a full scan, it checks only the paths that are not in the
+    /// log yet, those that the last background scan `listed`, and those logged since. It adds estimates for the paths
+    /// that did not fit that list (`unlisted`), and for the unread ones of a newly shared cache (`unpaged`).
     fn add_pushed(&mut self) {
         let id = self.copies.cache.id;
         let context = &self.cluster.context;
@@ -246,10 +247,10 @@ impl<'a> UnreplicatedCounter<'a> {
         });
         hashes.sort_unstable();
         hashes.dedup();
-        let unnamed = last_scan.unlisted + announcer.estimate_unpaged_paths_in(id);
-        self.add_only_here(&hashes, unnamed);
-        let named = self.add_not_on_server(&hashes, last_scan.unlisted_not_on_server);
-        if last_scan.unlisted_not_on_server > 0 && named < SAMPLE_LEN {
+        let estimated = last_scan.unlisted + announcer.estimate_unpaged_paths_in(id);
+        self.add_only_here(&hashes, estimated);
+        let sampled = self.add_not_on_server(&hashes, last_scan.unlisted_not_on_server);
+        if last_scan.unlisted_not_on_server > 0 && sampled < SAMPLE_LEN {
             // The sample is no longer full, so a server is catching up and the estimate is stale. A new scan renews it.
             promises.queue.request_sweep(SweepDepth::Copies);
         }
@@ -260,26 +261,26 @@ impl<'a> UnreplicatedCounter<'a> {
         self.add_not_on_server(hashes, 0);
     }
 
-    /// Counts the `hashes` that no server has, plus an estimated `unnamed` others. Returns how many it found by name.
-    fn add_not_on_server(&mut self, hashes: &[StorePathHash], unnamed: u64) -> usize {
+    /// Counts the `hashes` that other members have but no server, plus `estimated` others. Returns the sample's size.
+    fn add_not_on_server(&mut self, hashes: &[StorePathHash], estimated: u64) -> usize {
         let mut sample = self.copies.sample_not_on_server(hashes);
-        // A path may have got its first copy since it was found to be only here.
+        // A path that got its first copy just after `add_only_here` counted it must not count again.
         sample
             .paths
             .retain(|(version, _)| self.counted.insert(version.hash));
-        let named = sample.paths.len();
-        let more = sample.omitted + unnamed;
-        if named > 0 || more > 0 {
-            self.findings.builds.not_on_server_paths += named as u64 + more;
+        let sampled = sample.paths.len();
+        let more = sample.omitted + estimated;
+        if sampled > 0 || more > 0 {
+            self.findings.builds.not_on_server_paths += sampled as u64 + more;
             self.findings.builds.is_estimate |= more > 0;
             self.findings
                 .add_servers(self.cluster, &self.copies, sample.paths);
         }
-        named
+        sampled
     }
 
-    /// Counts the `hashes` that only this node has, plus an estimated `unnamed` others.
-    fn add_only_here(&mut self, hashes: &[StorePathHash], unnamed: u64) {
+    /// Counts the `hashes` that only this node has, plus `estimated` other such paths.
+    fn add_only_here(&mut self, hashes: &[StorePathHash], estimated: u64) {
         let announcer = &self.cluster.parts.announcer;
         let sample = self.copies.sample_only_here(hashes);
         let reason = self.why_not_copied();
@@ -296,7 +297,7 @@ impl<'a> UnreplicatedCounter<'a> {
                 bytes += size;
             }
         }
-        self.add_sample(reason, (paths, bytes), sample.omitted + unnamed);
+        self.add_sample(reason, (paths, bytes), sample.omitted + estimated);
     }
 
     /// Counts the `hashes` that neither this node nor another member has.
@@ -317,7 +318,7 @@ impl<'a> UnreplicatedCounter<'a> {
                 && !self.counted.contains(path.hash())
                 && filter.pattern_for(path).is_none()
         });
-        // A colleague may have pushed a queued path already.
+        // Another member may have pushed a queued path already. It is then not only here, but may still lack a server.
         let sample = queued.iter().take(SAMPLE_LEN);
         let hashes: Vec<StorePathHash> = sample.map(|(path, _)| *path.hash()).collect();
         self.add_not_on_server(&hashes, 0);
@@ -381,8 +382,8 @@ impl<'a> UnreplicatedCounter<'a> {
                 .is_some_and(|bucket| bucket.is_reachable());
         let keepers = view.other_keepers_with_bucket();
         let stuck = self.cluster.parts.promises.shortage.missing().stuck;
-        // `stuck` describes the paths for which the last attempt got too few copies. If all with a single copy have it
-        // on a server, then that server has space, even if other members are full.
+        // `stuck` describes the paths that got too few copies at the last attempt. If each that has only one copy has
+        // it on a server, then `NoRoom` is due to other members, and the server can still take this node's builds.
         let has_server_space =
             stuck.is_single_on_server && !self.copies.members.servers().is_empty();
         if writes_bucket || keepers.iter().any(|node| context.is_connected(node)) {

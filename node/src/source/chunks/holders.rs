@@ -1,6 +1,7 @@
 //! Tells a chunk transfer which peers have a NAR (its *holders*) or parts of it, and which local data it may reuse. A
 //! *tier* is a source's distance. The order is `Lan` (wired), `Crowded` (wired, but serving many nodes), `Wireless`,
-//! `Site` (direct, but not near), `Wan` (relayed) and `Origin` (the bucket). All but `Lan` and `Origin` count as *far*.
+//! `Site` (direct, but not near), `Wan` (relayed), `Origin` (the bucket) and `Paused` (a member that serves only as a
+//! last resort). All but `Lan` and `Origin` count as *far*.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -30,7 +31,7 @@ pub(crate) trait HolderLookup: Send + Sync + 'static {
     /// Returns the connected holders of the NAR, and the bucket. A large cluster dials more holders until it has two.
     fn holders_of(&self, nar: &AnnouncedNar) -> Vec<(NodeId, SourceTier)>;
 
-    /// Returns the peers that may be downloading the NAR or have just done so, and that `holders_of` may not name.
+    /// Returns the peers to query in case they are downloading the NAR, or have just done so without announcing it yet.
     fn readers(&self, _nar: &AnnouncedNar, _holders: &[(NodeId, SourceTier)]) -> Vec<NodeId> {
         Vec::new()
     }
@@ -48,6 +49,7 @@ pub(crate) trait HolderLookup: Send + Sync + 'static {
         true
     }
 
+    /// Returns whether no data is private, in which case the caller can skip the blocking `may_reuse`.
     fn may_reuse_all(&self) -> bool {
         false
     }
@@ -119,7 +121,7 @@ impl ClusterHolders {
 impl HolderLookup for ClusterHolders {
     fn holders_of(&self, nar: &AnnouncedNar) -> Vec<(NodeId, SourceTier)> {
         if self.context.network.is_dialing_on_demand() {
-            // `request_connection` is satisfied by any one node of its list. Two calls keep a spare holder connected.
+            // The first call keeps the connected holders from being dropped. The second dials one more as a spare.
             let holders = self.finder.holders_to_dial(&nar.nar).into_iter();
             let (connected, others) = holders.partition(|node| self.context.is_connected(node));
             self.context.network.request_connection(connected);
@@ -136,7 +138,8 @@ impl HolderLookup for ClusterHolders {
     /// Nodes that download the same NAR can share its chunks. A holder tells them of each other, but a far one does so
     /// too late, and the bucket cannot. So each queries the first peers of a ranking that all nodes compute alike.
     fn readers(&self, nar: &AnnouncedNar, holders: &[(NodeId, SourceTier)]) -> Vec<NodeId> {
-        // The costlier the NAR's source, the farther away a peer may be and still be worth querying.
+        // With a bucket, a peer at any distance may save a download from it. Otherwise only local peers can beat the
+        // nearest holder: wired ones if it is crowded, also wireless ones if it is far, and none if it is `Lan`.
         let farthest = match holders.iter().map(|(_, tier)| *tier).min() {
             _ if self.bucket.is_some() => SourceTier::Wan,
             Some(SourceTier::Crowded) => SourceTier::Lan,
@@ -144,7 +147,7 @@ impl HolderLookup for ClusterHolders {
             Some(_) | None => return Vec::new(),
         };
         let mut nodes = self.context.sources_within(farthest);
-        self.context.view.retain_readers(&mut nodes, nar.cache);
+        self.context.view.retain_readers(&mut nodes, nar.cache); // Keeps those with read access.
         let ranked = rank(nar.nar.as_bytes(), nodes);
         ranked.into_iter().take(DOWNLOADERS_MAX).collect()
     }

@@ -4,9 +4,9 @@
 //! 8 bytes of the BLAKE3 of number and segment, and then the segment, which is a signed batch of records.
 //!
 //! **Damage**: a *torn* tail, which an interrupted write leaves, is truncated on open. A corrupt entry stays in the
-//! file, unreadable, until a peer's copy repairs it. Later entries stay too: only they show how far this node's own log
-//! went. After a corrupt length field, the next entry is searched for in bytes that the log's author controls, so a
-//! match counts only if it is a segment signed by the author.
+//! file, unreadable, until a peer's copy repairs it. Later entries stay too, or this node could reuse the numbers of
+//! its own segments. After corruption, the next entry is searched for byte by byte. A segment's contents could imitate
+//! an entry, so a match counts only if the log's author has signed it with that number.
 //!
 //! This module never calls fsync. That is left to `sync.rs`.
 
@@ -31,7 +31,8 @@ pub(super) struct LogFile {
     pub(super) path: PathBuf,
     /// This is `None` while the log is [closed](LogFile::close).
     file: Option<Arc<File>>,
-    /// A segment that is written after the last entry, but stays out of `entries` until it is synced and appended.
+    /// The segment that `write_ahead` has put after the last entry. It stays out of `entries` and `len` while the
+    /// caller syncs it to the disk. `append` then indexes it without writing it again.
     pub(super) ahead: Option<Bytes>,
     /// Entry locations by sequence number, including corrupt entries. Numbers ascend, with gaps in a compacted log.
     pub(super) entries: BTreeMap<u64, SegmentBytes>,
@@ -172,7 +173,8 @@ impl LogFile {
         })
     }
 
-    /// Returns whether the bytes from `at` to the end of the file are a partially written entry.
+    /// Returns whether the bytes from `at` to the end are a partially written entry, which is too short or ends in
+    /// zeros, as opposed to a complete entry that was corrupted later.
     fn is_torn(&self, at: u64, end: u64) -> io::Result<bool> {
         let Some(head) = self.read_head(at, end)? else {
             return Ok(true);
@@ -181,7 +183,7 @@ impl LogFile {
         let remaining_len = end - at - HEAD_LEN as u64;
         let reaches_end = len <= SEGMENT_LEN_MAX && u64::from(len) >= remaining_len;
         if reaches_end || head == [0; HEAD_LEN] {
-            // A last page of zeros was allocated but never written.
+            // After a crash, the file may have its new length while its last page was never written and reads as zeros.
             let page = at.max((end - 1) / PAGE_LEN * PAGE_LEN);
             let mut last_page = vec![0; (end - page) as usize];
             self.file()?.read_exact_at(&mut last_page, page)?;
@@ -196,16 +198,16 @@ impl LogFile {
         let mut rest = vec![0; remaining_len as usize];
         self.file()?
             .read_exact_at(&mut rest, at + HEAD_LEN as u64)?;
-        // A complete segment with a corrupt length ends exactly at the end of the file.
+        // The length points beyond the file. If the remaining bytes match the checksum, only the length is corrupt.
         Ok(checksum(seq, &rest) != written_checksum)
     }
 
-    /// Records the unreadable entries between offset `at` and the intact entry `seq` at offset `next`. It assumes
-    /// consecutive numbers, but no more entries than headers fit into the gap.
+    /// Indexes the corrupt bytes between offset `at` and the intact entry `seq` at offset `next`. They get the numbers
+    /// missing before `seq`, but no more than headers fit into the gap, since a compacted log skips numbers.
     fn index_corrupt_range(&mut self, at: u64, next: u64, seq: u64) -> io::Result<()> {
         let entries_max = (next - at) / HEAD_LEN as u64;
         let first = if self.entries.is_empty() {
-            // The first header gives the log's first number, unless it is corrupt.
+            // A log need not start at 1. Its first header gives the number if plausible; else one entry is assumed.
             let head = self.read_head(at, next)?.map(|head| parse_head(&head).1);
             let first = head.filter(|first| *first < seq && seq - first <= entries_max);
             first.unwrap_or(seq.saturating_sub(1)).max(1)
@@ -232,7 +234,7 @@ impl LogFile {
         self.index_unreadable(at, end, first..after)
     }
 
-    /// Records `seqs` as unreadable. Repairs a single entry in which only the length is corrupt.
+    /// Indexes `seqs` as lying in `at..next`. A single entry must fill that range, which repairs a corrupt length.
     fn index_unreadable(&mut self, at: u64, next: u64, seqs: Range<u64>) -> io::Result<()> {
         let offset = at + HEAD_LEN as u64;
         // The boundaries between several entries are unknown, so each gets the length 0.
@@ -264,7 +266,6 @@ impl LogFile {
         Ok(Some(head))
     }
 
-    /// Returns the highest sequence number, or 0 if the log is empty.
     fn last_seq(&self) -> u64 {
         self.entries.keys().next_back().copied().unwrap_or(0)
     }
@@ -376,7 +377,6 @@ impl LogFile {
         Ok(())
     }
 
-    /// Forgets the segments above `seq`.
     pub(super) fn truncate_after(&mut self, seq: u64) -> io::Result<()> {
         let Some(from) = seq.checked_add(1) else {
             return Ok(());
@@ -411,7 +411,7 @@ fn read_entry(file: &File, seq: u64, entry: SegmentBytes) -> io::Result<Option<B
     Ok(intact.then_some(segment))
 }
 
-/// Returns the length, sequence number and checksum in an entry's header.
+/// Returns the segment's length, its sequence number and the checksum.
 fn parse_head(head: &[u8; HEAD_LEN]) -> (u32, u64, [u8; 8]) {
     let [a, b, c, d, rest @ ..] = head;
     let (seq, checksum) = rest.split_at(8);
