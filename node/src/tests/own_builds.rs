@@ -94,8 +94,10 @@ async fn office(settings: &[(&'static str, &str)]) -> [TestMember; 3] {
     laptop.admit(&server, "*", &[]).await;
     let cluster = laptop.cluster();
     until("the server to be known", || {
+        // A connection reports the name at once, but only the saved label outlasts the server.
+        let saved = cluster.names.label(&server.id(), None);
         cluster.view.copy_policy(server.id()) == CopyPolicy::All
-            && cluster.name_of(server.id()) == "nas"
+            && saved.name.as_deref() == Some("nas")
     })
     .await;
     [laptop, colleague, server]
