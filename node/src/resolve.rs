@@ -64,7 +64,7 @@ pub(crate) struct ClusterSources {
 }
 
 /// Whether this machine's Nix store is a source for a client. It is `Hidden` from a client on this machine, which has
-/// that store already. So `Hidden` also serves to recognise a local client, and `Served` a remote one.
+/// that store already, and in a narinfo lookup by a client that may push. Other code treats `Hidden` as a local client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum OwnNixStoreUse {
     Hidden,

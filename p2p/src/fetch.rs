@@ -249,7 +249,7 @@ impl FetchScheduler {
             FetchEvent::SourceAnnounced { node, tier, have } => match self.announced_sections(have)
             {
                 Some(have) => {
-                    // If a LAN source is now rated as far, its requests move to a nearer one that has the whole NAR.
+                    // If a wired source no longer rates as local, its requests move to a nearer one that has it all.
                     if self.has_become_too_far(&node, tier) {
                         self.cancel_requests_to(node, peers);
                     }

@@ -52,7 +52,7 @@ impl BatchPushDecisions {
             .collect()
     }
 
-    /// Returns the private paths that block others. An upstream may turn out to have them, which makes them public.
+    /// Returns the private paths that block others, and some deleted inputs. Those that an upstream has are public.
     pub(super) fn upstream_candidates(&self) -> BTreeSet<usize> {
         let kept_out = (0..self.planned.len()).filter(|index| {
             matches!(

@@ -31,7 +31,7 @@
 //! | 410 | `TicketUsedUp` | the ticket admitted as many nodes as it may |
 //! | 504 | `NobodyReached` | no member replied; the message lists the addresses tried |
 //!
-//! These routes never report which member stores a path; paths are listed per cache. Times are seconds since 1970.
+//! These routes never report which member stores a path; paths are listed per cache. Timestamps are Unix seconds.
 
 use std::fmt::{Debug, Display, Formatter, Result as FmtResult};
 
@@ -396,7 +396,7 @@ pub struct ClusterStatus {
     /// See [`ClusterView::lasting`].
     #[serde(default, skip_serializing_if = "is_default")]
     pub lasting: bool,
-    /// The number of administrators whose certificate has that right; 0 if only an older version has the cluster key.
+    /// The number of administrators that have taken up their rights; 0 if only an older version has the cluster key.
     #[serde(default)]
     pub admins: u64,
     /// Whether an administrator has written a backup.

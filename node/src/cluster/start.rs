@@ -175,7 +175,7 @@ pub(crate) async fn start(
     let is_newcomer = matches!(reason, StartReason::Joining(_) | StartReason::Rebuilt);
     let is_resumed = matches!(reason, StartReason::Resumed);
     let local_for_port = Arc::clone(local);
-    // A new member picks another port if the default is taken. A resumed one keeps the default, which peers know.
+    // A new member picks another port if the default is taken. A resumed one that has used the default keeps it.
     let choose = if is_resumed {
         port::resume_listen_address
     } else {

@@ -42,7 +42,7 @@ mod narinfos;
 /// A background worker that refreshes the node's view of this machine's Nix store.
 pub(crate) struct NixStoreWatcher {
     local: Arc<LocalNode>,
-    /// The time of the last refresh while the store is idle (not shared). It is then refreshed every `REPEAT_AFTER`.
+    /// The time of the last refresh while `needs_refresh` is false. The store is then refreshed every `REPEAT_AFTER`.
     idle_since: Option<Instant>,
 }
 

@@ -18,7 +18,7 @@ pub struct EvaluatedKeepRequest {
     pub is_promised: bool,
     /// Whether the requester is about to give up its copy.
     pub is_handover: bool,
-    /// Whether this node has yet to see the latest push in the logs. It could then delete the path as unknown.
+    /// In a handover, whether this node has yet to see the path's records. It might delete the path without them.
     pub is_behind: bool,
 }
 

@@ -96,7 +96,7 @@ impl Directory {
         if !may_write_all || heir == job || log.last_seq(job) != self.seq(job) {
             return Ok(false);
         }
-        // A log that starts with a snapshot stays: other logs may name that as a prerequisite for applying them.
+        // A log that starts with a snapshot stays: other logs may depend on that, and older releases would wait for it.
         if self.first_needed_seq(job) > 1 {
             return Ok(false);
         }
@@ -316,7 +316,7 @@ impl<L: LogStore> JobLogDropCheck<'_, L> {
         false
     }
 
-    /// A *tombstone* says when and why a path was removed. It is repeated unless the heir has an equal or later one.
+    /// A *tombstone* says when and why a path was removed. The heir needs one as recent, with the same reason.
     fn may_drop_tombstones(&mut self, mut tombstones: TombstoneRecord) -> bool {
         let TombstoneRecord {
             cache, reason, at, ..

@@ -274,7 +274,7 @@ impl Directory {
     }
 
     /// The grants to `node` that the cache's owner signed, highest epoch first. A *grant* is the key for a right to a
-    /// cache, encrypted for one member. The *epoch* numbers the successive read keys of a private cache.
+    /// cache, encrypted for one member. A newer key has a higher *epoch*.
     pub fn grants(
         &self,
         cache: CacheId,
@@ -286,7 +286,7 @@ impl Directory {
     }
 
     /// The *escrows* of a cache: grants of its owner key to the cluster key, which all administrators have, so that
-    /// they can recover it. Each comes with the last epoch that it makes readable, highest first.
+    /// they can recover it. Each comes with the last epoch of the read key that it makes readable, highest first.
     pub fn escrows(&self, cache: CacheId) -> Vec<(RecordId, u32)> {
         let found = self.signed_grants((cache, self.genesis.cluster_key, CacheRight::Own));
         let escrows = found.map(|(grant, dot)| (*dot, grant.value().epoch));

@@ -234,7 +234,7 @@ impl SourceTable {
         (1..=self.crowd().count()).contains(&self.complete_sources().count()) || self.shares_line()
     }
 
-    /// Whether a source is local but overloaded by the many nodes that it serves. `Crowded` is unrelated to the crowd.
+    /// Whether a source is `Crowded`: local, but overloaded by the many nodes that it serves.
     pub(super) fn has_crowded_holder(&self) -> bool {
         let mut sources = self.map.values();
         sources.any(|source| source.tier == SourceTier::Crowded)

@@ -283,7 +283,7 @@ pub fn check_reply(
     }
 }
 
-/// Accepts a certificate for this node only if it is no downgrade: the cluster or an issuer signed it for its keys.
+/// Accepts a certificate only if it is valid, names this node's keys, and is signed by the cluster or an issuer.
 fn check_granted_certificate<'a>(
     view: &GateSnapshot,
     now: UnixTime,

@@ -56,7 +56,7 @@ pub(crate) struct FinderState {
     results: VecDeque<CachedPeerRecord>,
     /// Local removals that the directory may not reflect yet.
     removed: BTreeMap<PathKey, Instant>,
-    /// When a connected peer failed to deliver a NAR to a client. Any valid reply from that peer clears its entries.
+    /// When a connected peer failed to deliver a NAR to a client. Any valid record from it clears its entries.
     undelivered: BTreeMap<(NodeId, NarHash), Instant>,
     /// The offline holders for which a client has waited in vain, and when (Unix time). Unlike `Instant`, that advances
     /// while this machine sleeps, so the entries have expired when it wakes up and the holders may be back.

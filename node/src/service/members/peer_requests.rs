@@ -43,7 +43,7 @@ pub(crate) async fn respond(
             PeerReply::Keep(cluster.promiser.handle_request(from, request).await)
         }
         PeerQuery::LegacyFetchPaths { cache, hashes } => {
-            // `false` has the paths fetched. `true` below is a handover, which promises only those already stored.
+            // `false` requests more copies, and `true` below a handover. Either may start a fetch of missing paths.
             let replies = cluster
                 .promiser
                 .handle_legacy_request(from, (cache, hashes), false)

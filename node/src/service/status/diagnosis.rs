@@ -132,7 +132,7 @@ fn removal_reason(
     removed.contains(&hash).then_some(RemovalReason::Removed)
 }
 
-/// Counts the paths in the closure of a diagnosed path that exist only on this machine, if there are any. It also asks
+/// Counts the paths in the closure of a diagnosed path that are only on this machine or on no server, if any. It asks
 /// the *servers*, the members that keep every path, whether they are still copying them or are full.
 pub(crate) async fn find_unreplicated(
     services: &Arc<Services>,

@@ -121,7 +121,7 @@ impl ClusterHolders {
 impl HolderLookup for ClusterHolders {
     fn holders_of(&self, nar: &AnnouncedNar) -> Vec<(NodeId, SourceTier)> {
         if self.context.network.is_dialing_on_demand() {
-            // The first call keeps the connected holders from being dropped. The second dials one more as a spare.
+            // The first call keeps up to two connected holders from being dropped. The second dials for a spare.
             let holders = self.finder.holders_to_dial(&nar.nar).into_iter();
             let (connected, others) = holders.partition(|node| self.context.is_connected(node));
             self.context.network.request_connection(connected);

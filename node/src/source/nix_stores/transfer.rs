@@ -155,7 +155,7 @@ impl NarTransfer for PieceTransfer {
         };
         if fetcher.unhashed.suspect_all() || fetcher.decoder().is_some() {
             // The run used an unhashed copy (`suspect_all` returns true) or a local base. Either may be damaged by
-            // accident, so nobody is banned, and the run does not count.
+            // accident, so nobody is banned, and the count of runs restarts.
             self.runs = 0;
             return true;
         }

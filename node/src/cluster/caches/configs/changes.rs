@@ -20,8 +20,8 @@ use crate::cluster::replica::change_error::LogChangeError;
 use crate::cluster::replica::writer::PendingCommit;
 
 impl CacheConfigWriter {
-    /// Republishes each configuration that has unmerged concurrent changes, ended keys that an older release brought
-    /// back, or no history. `announce_change` repairs all three by itself. This does not wait for the log.
+    /// Republishes each configuration with unmerged concurrent changes, ended keys that an older release brought back,
+    /// or (on its creator) no history. `announce_change` repairs all three by itself. This does not wait for the log.
     pub(in crate::cluster::caches) fn merge_configs(&self) -> Result<(), LogChangeError> {
         for cache in self.local.caches.shared() {
             let Some(config) = self.view.cache(cache.id) else {
