@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use super::requests::SentRequest;
 use super::sources::ChunkSource;
-use super::{FetchAction, FetchScheduler, STALLED_AFTER, SourceTier};
+use super::{FetchAction, FetchScheduler, STALLED_AFTER, SourceTier, WIRELESS_AFTER};
 use crate::ids::NodeId;
 use crate::link_speed::OUTRUN_FACTOR;
 use crate::peer_stats::{DownloadUrgency, PeerSnapshot, PeerTable};
@@ -30,13 +30,14 @@ impl FetchScheduler {
             SourceTier::Crowded | SourceTier::Site | SourceTier::Wan => {
                 source.is_worth_waiting_for(now, BUSY_BEFORE_FAR) && is_fast_enough(near)
             }
-            SourceTier::Wireless | SourceTier::Paused => {
-                source.is_worth_waiting_for(now, BUSY_BEFORE_LAST_RESORT)
-            }
+            SourceTier::Wireless => !source.has_refused_for(now, WIRELESS_AFTER),
+            SourceTier::Paused => source.is_worth_waiting_for(now, BUSY_BEFORE_PAUSED),
         };
+        // A wireless source waits for a wired one, so a source that waited for it in turn might never be used.
         self.sources
             .iter()
-            .filter(|(near, source)| source.tier < tier && is_preferred(near, source))
+            .filter(|(_, source)| source.tier < tier && source.tier != SourceTier::Wireless)
+            .filter(|(near, source)| is_preferred(near, source))
             .map(|(near, _)| *near)
             .collect()
     }
@@ -57,8 +58,8 @@ impl FetchScheduler {
         let age = now.saturating_sub(request.issued_at);
         match tier {
             // On busy Wi-Fi a stall says little. The caller re-rates wireless sources once no wired one is alive.
-            SourceTier::Wireless => age >= BUSY_BEFORE_LAST_RESORT,
-            SourceTier::Paused => age >= BUSY_BEFORE_LAST_RESORT || is_stalled(now, request, peers),
+            SourceTier::Wireless => age >= WIRELESS_AFTER,
+            SourceTier::Paused => age >= BUSY_BEFORE_PAUSED || is_stalled(now, request, peers),
             _ => age >= BUSY_BEFORE_FAR || is_stalled(now, request, peers),
         }
     }
@@ -138,5 +139,5 @@ fn is_much_slower(near: &PeerSnapshot, far_goodput: u64) -> bool {
 
 /// How long a nearer source may be busy before a farther one is used.
 const BUSY_BEFORE_FAR: Duration = Duration::from_secs(2);
-/// The same delay for a wireless or paused source. It outlasts the turn that a busy member gives to one requester.
-const BUSY_BEFORE_LAST_RESORT: Duration = Duration::from_secs(20);
+/// The same delay for a paused source. It outlasts the turn that a busy member gives to one requester.
+const BUSY_BEFORE_PAUSED: Duration = Duration::from_secs(20);

@@ -50,9 +50,18 @@ impl ChunkSource {
     /// Whether the source works, and has not been refusing requests for longer than `timeout`.
     pub(super) fn is_worth_waiting_for(&self, now: Duration, timeout: Duration) -> bool {
         match self.busy_since {
-            Some(since) => !self.demoted && now < since + timeout,
+            Some(_) => !self.demoted && !self.has_refused_for(now, timeout),
             None => self.is_ready(now),
         }
+    }
+
+    pub(super) fn has_refused_for(&self, now: Duration, time: Duration) -> bool {
+        self.busy_since.is_some_and(|since| now >= since + time)
+    }
+
+    /// A wireless source is only a reserve, so it must not take the place of a demoted wired one.
+    fn is_usable(&self) -> bool {
+        !self.demoted && self.tier != SourceTier::Wireless
     }
 
     /// Whether the source has open requests and has sent no chunk for `time`.
@@ -65,7 +74,7 @@ impl ChunkSource {
 pub(super) struct SourceTable {
     nar: NarHash,
     map: BTreeMap<NodeId, ChunkSource>,
-    /// For each section, the number of sources that have it, not counting demoted ones.
+    /// For each section, the number of sources that have it, not counting demoted and wireless ones.
     source_counts: Vec<u16>,
     /// For each section, how many of those sources are in the crowd.
     fetching_counts: Vec<u16>,
@@ -113,7 +122,7 @@ impl SourceTable {
         let Some(source) = self.map.get_mut(&node) else {
             return;
         };
-        if source.have.insert(section) && !source.demoted {
+        if source.have.insert(section) && source.is_usable() {
             self.source_counts[section as usize] += 1;
             self.fetching_counts[section as usize] += u16::from(!source.is_complete);
         }
@@ -214,7 +223,7 @@ impl SourceTable {
         })
     }
 
-    /// How many sources have a section, not counting demoted ones.
+    /// How many sources have a section, not counting demoted and wireless ones.
     pub(super) fn usable_source_count(&self, section: u32) -> u16 {
         self.source_counts[section as usize]
     }
@@ -302,5 +311,5 @@ impl SourceTable {
 }
 
 fn usable(sources: &BTreeMap<NodeId, ChunkSource>) -> impl Iterator<Item = &ChunkSource> {
-    sources.values().filter(|source| !source.demoted)
+    sources.values().filter(|source| source.is_usable())
 }

@@ -251,6 +251,43 @@ fn a_wireless_source_replaces_a_stalled_wired_one_only_when_the_caller_promotes_
 }
 
 #[test]
+fn a_wireless_source_does_not_replace_a_demoted_wired_one() {
+    let (mut fetch, mut peers) = fetch(1, u64::MAX);
+    peers.demote(at(0), node(1));
+    let mut actions = fetch.handle(at(0), source(1, SourceTier::Lan), &mut peers);
+    actions.extend(fetch.handle(at(0), source(2, SourceTier::Wireless), &mut peers));
+    let (_, request, _) = requested(&actions)[0];
+    let refusal = FetchEvent::Busy {
+        node: node(1),
+        request,
+        retry: at(100),
+    };
+    assert_eq!(fetch.handle(at(1), refusal, &mut peers), []);
+    let actions = fetch.handle(at(200), FetchEvent::Tick, &mut peers);
+    assert_eq!(requested(&actions)[0].0, node(1));
+}
+
+#[test]
+fn a_far_source_replaces_a_demoted_wired_one_although_a_wireless_one_is_nearer() {
+    let (mut fetch, mut peers) = fetch(200, u64::MAX);
+    peers.demote(at(0), node(1));
+    fetch.handle(at(0), source(1, SourceTier::Lan), &mut peers);
+    fetch.handle(at(0), source(2, SourceTier::Wireless), &mut peers);
+    let actions = fetch.handle(at(0), source(3, SourceTier::Site), &mut peers);
+    assert_eq!(requested(&actions)[0].0, node(3));
+}
+
+#[test]
+fn a_wireless_source_gets_a_request_that_a_wired_one_withholds_for_minutes() {
+    let (mut fetch, mut peers) = fetch(1, u64::MAX);
+    fetch.handle(at(0), source(1, SourceTier::Lan), &mut peers);
+    fetch.handle(at(0), source(2, SourceTier::Wireless), &mut peers);
+    assert!(requested(&fetch.handle(at(60_000), FetchEvent::Tick, &mut peers)).is_empty());
+    let actions = fetch.handle(WIRELESS_AFTER, FetchEvent::Tick, &mut peers);
+    assert_eq!(requested(&actions)[0].0, node(2));
+}
+
+#[test]
 fn a_source_that_falls_behind_another_loses_its_requests() {
     let (mut fetch, mut peers) = fetch(1, u64::MAX);
     fetch.handle(at(0), source(1, SourceTier::Lan), &mut peers);

@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use attic_p2p::fetch::{FetchEvent, STALLED_AFTER, SourceTier, WAIT_MAX};
+use attic_p2p::fetch::{FetchEvent, STALLED_AFTER, SourceTier, WAIT_MAX, WIRELESS_AFTER};
 use attic_p2p::ids::NodeId;
 use attic_p2p::link::PeerLink;
 use attic_p2p::wire::{SectionAvailability, SectionSet};
@@ -128,7 +128,7 @@ impl TransferPeer {
         }
         if tier == SourceTier::Wireless {
             // Wi-Fi is a last resort, so the wait is long. If no wired holder is alive, callers pass `Lan` instead.
-            return self.is_holder && self.queried_at.elapsed() < WIRED_REPLY_MAX;
+            return self.is_holder && self.queried_at.elapsed() < WIRELESS_AFTER;
         }
         // A peer that is only guessed to have chunks gets less time than one that is known to have or fetch the NAR.
         let timeout = if self.is_holder || self.is_downloader {
@@ -204,5 +204,3 @@ impl TransferPeer {
 const GUESS_TIMEOUT: Duration = Duration::from_millis(300);
 /// This is below the 5 s after which a download without a source fails.
 const DEAD_AFTER: Duration = Duration::from_secs(3);
-/// Limits the wait for a wired holder that is alive, but withholds its reply.
-const WIRED_REPLY_MAX: Duration = Duration::from_secs(20);
