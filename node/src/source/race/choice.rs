@@ -179,20 +179,10 @@ impl SpeedMeter {
         self.total.add(time, sample);
         if self.ranking.is_in_speed_test {
             self.advance_speed_test();
-        } else if self.window.time >= self.window_len.unwrap_or(self.first_test_delay()) {
+        } else if self.window.time >= self.window_len.unwrap_or(FIRST_TEST_DELAY) {
             self.ranking.is_in_speed_test = self.needs_speed_test();
             self.is_warm = false;
             self.window = ProgressTotals::default();
-        }
-    }
-
-    /// Returns the wait before the first speed test. Far members save no Internet traffic unless their deltas pay off,
-    /// so the wait is shorter once enough bytes have come to tell.
-    fn first_test_delay(&self) -> Duration {
-        if self.distance == HolderDistance::Far && self.total.wire_bytes >= YIELD_KNOWN_LEN {
-            FIRST_TEST_DELAY / 2
-        } else {
-            FIRST_TEST_DELAY
         }
     }
 
@@ -349,8 +339,6 @@ const FIRST_TEST_DELAY: Duration = Duration::from_millis(300);
 const FIRST_TEST_DELAY_WITH_DELTAS: Duration = Duration::from_secs(3);
 /// Deltas pay off above this many NAR bytes for each transferred byte. xz yields about four.
 const DELTA_YIELD: u64 = 24;
-/// Fewer transferred bytes may all be of tiny paths, which never come as deltas.
-const YIELD_KNOWN_LEN: u64 = 16 << 10;
 /// Members with this many NAR bytes per second need no speed test, because xz decodes no faster.
 const RATE_AMPLE: f64 = 100e6;
 /// One side must deliver this many bytes in a speed test: four parts of 512 KiB, since only complete ones count.

@@ -242,30 +242,6 @@ fn the_public_cache_is_not_tried_while_there_is_little_to_gain() {
 }
 
 #[test]
-fn the_first_speed_test_comes_early_only_after_far_members_have_sent_plain_bytes() {
-    for (name, distance, nar_bytes, wire_bytes, is_early) in [
-        ("a first fetch", Far, 100_000, 50_000, true),
-        ("a neighbour", Near, 100_000, 50_000, false),
-        ("a mass rebuild", Far, 5_000_000, 50_000, false),
-        ("only tiny paths yet", Far, 4_000, 2_000, false),
-        ("a long round trip", Far, 0, 0, false),
-    ] {
-        let since = Instant::now();
-        let until = since + FIRST_TEST_DELAY / 2;
-        let mut meter = SpeedMeter::new(distance, since);
-        meter.add(&ProgressSample {
-            since,
-            until,
-            nar_bytes: PerSide([nar_bytes, 0]),
-            wire_bytes,
-            is_awaited: true,
-            is_side_absent: false,
-        });
-        assert_eq!(meter.ranking(until).is_in_speed_test, is_early, "{name}");
-    }
-}
-
-#[test]
 fn a_handshake_does_not_count_against_the_public_cache() {
     let mut fetch = SimulatedDownload {
         handshake: 60,
