@@ -144,7 +144,6 @@ struct PlainPiece {
     member: NodeId,
     plain: Bytes,
     passed_check: CheckLevel,
-    is_of_small_nar: bool,
     /// The region of the base that has the same files, if this node has picked one. The reply must then name it.
     region: Option<BaseRegion>,
 }
@@ -341,15 +340,13 @@ impl NixStoreProvider {
             member,
             plain: plain.ok_or(NixStoreReply::Unavailable)?.into(),
             passed_check: checked.passed_level(),
-            is_of_small_nar: checked.info.nar_size <= SMALL_LEN_MAX,
             region,
         })
     }
 
     /// Compresses a piece at the level that suits the member's link, and returns the reply. This blocks the thread.
     fn compress_piece(&self, piece: PlainPiece, requested_at: Instant) -> NixStoreReply {
-        let is_slow = self.exchange.is_slow(&piece.member);
-        let initial_tuner = if is_slow {
+        let initial_tuner = if self.exchange.is_slow(&piece.member) {
             ZstdLevelTuner::for_slow_link(requested_at)
         } else {
             ZstdLevelTuner::new(requested_at)
@@ -358,10 +355,7 @@ impl NixStoreProvider {
             let known = level_tuners.find(&piece.member, Instant::now());
             known.copied().unwrap_or(initial_tuner)
         };
-        let mut level = current_tuner(&self.level_tuners.lock()).level();
-        if piece.is_of_small_nar && !is_slow {
-            level = level.min(1);
-        }
+        let level = current_tuner(&self.level_tuners.lock()).level();
         let Ok(frame) = compress(&piece.plain, level) else {
             return NixStoreReply::Unavailable;
         };
@@ -447,5 +441,3 @@ async fn reply_or_postpone(reply: impl Future<Output = NixStoreReply>) -> NixSto
 /// An unchanged offer is announced again after this time, in case a notification was lost.
 const REPEAT_AFTER: Duration = Duration::from_secs(30);
 const REPLY_WITHIN: Duration = Duration::from_millis(250);
-/// Up to this size, a NAR on a fast link gets zstd level 1 at most: round trips limit it, not bandwidth.
-const SMALL_LEN_MAX: u64 = 2 << 20;

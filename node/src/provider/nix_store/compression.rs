@@ -86,9 +86,9 @@ pub(super) fn compress(piece: &[u8], level: i32) -> io::Result<Vec<u8>> {
 /// Lists the zstd levels, each with the relative time that reading and compressing take at it. Levels below 1 would
 /// send up to 50 % more bytes, which also slows down other machines that use the same network link.
 const LEVELS: [(i32, f64); 3] = [(1, 1.0), (3, 1.4), (6, 3.5)];
-const LOAD_MAX: f64 = 0.75;
-/// The level rises only if the load stays below this. It is low, to spare the processor of the machine that shares.
-const LOAD_TO_RISE: f64 = 0.4;
+const LOAD_MAX: f64 = 0.9;
+/// The level rises only if the load stays below this. The gap to [`LOAD_MAX`] keeps the level from alternating.
+const LOAD_TO_RISE: f64 = 0.75;
 const SAMPLE_PIECES: u32 = 8;
 const SAMPLE_TIME: Duration = Duration::from_millis(250);
 /// A longer gap between pieces means that the member was idle, not that its link is slow, so the sample restarts.
@@ -120,6 +120,13 @@ mod tests {
         assert_eq!(level_after(&mut tuner, &mut now, 70.0, 2.6), 6);
         assert_eq!(level_after(&mut tuner, &mut now, 10.0, 2.6), 3);
         assert_eq!(level_after(&mut tuner, &mut now, 1.0, 2.6), 1);
+    }
+
+    #[test]
+    fn the_level_rises_while_the_link_remains_the_limit() {
+        let mut now = Instant::now();
+        let mut tuner = ZstdLevelTuner::new(now);
+        assert_eq!(level_after(&mut tuner, &mut now, 5.0, 2.5), 3);
     }
 
     #[test]
