@@ -43,8 +43,8 @@ pub enum Benchmark {
     Narinfo,
     /// Real Nix fetches a closure by each route, against nginx on the same link, or if relayed against
     /// a direct link. Variables choose other cases: `ATTIC_NODE_BENCH_ROUTES` (some of
-    /// warm,cache,store,far,upstream,relayed; by default all but warm), `ATTIC_NODE_BENCH_CORPUS`
-    /// (S, L1), `ATTIC_NODE_BENCH_NIX` (system, newer) and `ATTIC_NODE_BENCH_RTT_MS`
+    /// warm,cache,store,slow-cache,slow-store,far,upstream,relayed; by default all but warm),
+    /// `ATTIC_NODE_BENCH_CORPUS` (S, L1), `ATTIC_NODE_BENCH_NIX` (system, newer) and `ATTIC_NODE_BENCH_RTT_MS`
     Closure,
     /// A laptop at home fetches a closure (`ATTIC_NODE_BENCH_CORPUS`) that the public cache and a far
     /// colleague's Nix store have, against a laptop without a node; not among `all`

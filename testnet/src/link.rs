@@ -31,9 +31,14 @@ impl TwoHostLink {
         TwoHostLink::new(GIGABIT)
     }
 
+    /// With a rate in Mbit/s, without delay.
+    pub fn limited(mbit: u64) -> TwoHostLink {
+        TwoHostLink::new(GIGABIT * mbit / 1000)
+    }
+
     /// With a rate in Mbit/s, and delay.
     pub fn long(mbit: u64, round_trip: Duration) -> TwoHostLink {
-        let mut link = TwoHostLink::new(GIGABIT * mbit / 1000);
+        let mut link = TwoHostLink::limited(mbit);
         link.network.delay(FAR, round_trip, 0);
         link
     }
@@ -91,6 +96,11 @@ impl TwoHostLink {
         self.network.netns(NEAR)
     }
 
+    /// The network namespace in which the far host's programs run.
+    pub fn far(&self) -> NetnsHandle {
+        self.network.netns(FAR)
+    }
+
     /// The address of the far host.
     pub fn far_address(&self) -> IpAddr {
         self.network.address(FAR)
@@ -125,7 +135,7 @@ impl TwoHostLink {
     }
 
     fn serve_far(&self, start: impl FnOnce() -> NginxServer + Send) -> NginxServer {
-        let nginx = self.network.netns(FAR).enter(start);
+        let nginx = self.far().enter(start);
         // Otherwise the first fetch alone would wait for ARP.
         let connected = self.near().enter(|| TcpStream::connect(nginx.address()));
         connected.expect("reach the far host");

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use self::case::{BenchmarkCase, FetchRoute};
+use self::case::{BenchmarkCase, FetchRoute, SLOW_MBIT};
 use self::fetch::{NodeResourceUsage, TimedNixFetch};
 use self::origin::SignedCorpus;
 use super::{ResultRow, progress};
@@ -61,12 +61,13 @@ impl RoundTimings {
 fn measure(case: &BenchmarkCase, origin: &SignedCorpus, repeat: u32) -> ResultRow {
     let link = match case.route {
         FetchRoute::Warm | FetchRoute::Cache | FetchRoute::Store => TwoHostLink::lan(),
+        FetchRoute::SlowCache | FetchRoute::SlowStore => TwoHostLink::limited(SLOW_MBIT),
         FetchRoute::Far | FetchRoute::Upstream => TwoHostLink::long(200, case.round_trip),
         FetchRoute::Relayed => TwoHostLink::through_hub(RELAYED_MBIT, case.round_trip),
     };
     let baseline = match case.route {
         FetchRoute::Warm => BaselineSource::Nginx(link.serve_locally(&origin.static_cache("none"))),
-        FetchRoute::Cache | FetchRoute::Store => {
+        FetchRoute::Cache | FetchRoute::Store | FetchRoute::SlowCache | FetchRoute::SlowStore => {
             BaselineSource::Nginx(link.serve_http(&origin.static_cache("zstd")))
         }
         FetchRoute::Far | FetchRoute::Upstream => {
@@ -130,7 +131,7 @@ fn start_nodes(
             receiver.push(&[&origin.root]).succeeds();
             vec![receiver]
         }
-        FetchRoute::Cache | FetchRoute::Far => {
+        FetchRoute::Cache | FetchRoute::SlowCache | FetchRoute::Far => {
             let member = link.member("");
             member.push(&[&origin.root]).succeeds();
             vec![
@@ -138,7 +139,9 @@ fn start_nodes(
                 member,
             ]
         }
-        FetchRoute::Store => link.share_store(&origin.store, &origin.key, &config).into(),
+        FetchRoute::Store | FetchRoute::SlowStore => {
+            link.share_store(&origin.store, &origin.key, &config).into()
+        }
         FetchRoute::Relayed => link
             .cache_beyond_hub(&origin.root, origin.path_count, &config)
             .into(),

@@ -28,6 +28,10 @@ pub(super) enum FetchRoute {
     Cache,
     /// In the Nix store of a member in the LAN.
     Store,
+    /// Like `Cache`, on a link so slow that it is the limit, and not the processors.
+    SlowCache,
+    /// Like `Store`, on such a link.
+    SlowStore,
     /// In the cache of a member behind the long line.
     Far,
     /// At an upstream behind the long line.
@@ -36,14 +40,19 @@ pub(super) enum FetchRoute {
     Relayed,
 }
 
+/// At this rate the link limits a fetch of the small closure, even if two cores run Nix and both nodes.
+pub(super) const SLOW_MBIT: u64 = 125;
+
 /// Route, round trip in milliseconds, corpus, Nix, and the goal as a multiple of the baseline.
-const GOALS: [(FetchRoute, u64, &str, NixVersion, f64); 13] = [
+const GOALS: [(FetchRoute, u64, &str, NixVersion, f64); 15] = [
     (FetchRoute::Cache, 0, "S", NixVersion::Newer, 1.1),
     (FetchRoute::Cache, 0, "S", NixVersion::System, 1.2),
     (FetchRoute::Cache, 0, "L1", NixVersion::Newer, 1.3),
     (FetchRoute::Store, 0, "S", NixVersion::Newer, 1.3),
     (FetchRoute::Store, 0, "S", NixVersion::System, 1.5),
     (FetchRoute::Store, 0, "L1", NixVersion::Newer, 1.3),
+    (FetchRoute::SlowCache, 0, "S", NixVersion::Newer, 1.05),
+    (FetchRoute::SlowStore, 0, "S", NixVersion::Newer, 1.05),
     (FetchRoute::Far, 30, "S", NixVersion::Newer, 1.0),
     (FetchRoute::Far, 30, "S", NixVersion::System, 0.5),
     (FetchRoute::Upstream, 30, "S", NixVersion::Newer, 1.0),
@@ -90,6 +99,8 @@ impl Display for BenchmarkCase {
             FetchRoute::Warm => write!(f, "the node's own cache"),
             FetchRoute::Cache => write!(f, "a member's cache, 1 Gbit/s"),
             FetchRoute::Store => write!(f, "a member's /nix/store, 1 Gbit/s"),
+            FetchRoute::SlowCache => write!(f, "a member's cache, {SLOW_MBIT} Mbit/s"),
+            FetchRoute::SlowStore => write!(f, "a member's /nix/store, {SLOW_MBIT} Mbit/s"),
             FetchRoute::Far => write!(f, "a member {far} ms away, 200 Mbit/s"),
             FetchRoute::Relayed => write!(f, "a relayed member {far} ms away, 50 Mbit/s"),
             FetchRoute::Upstream => write!(f, "an upstream {far} ms away, 200 Mbit/s"),
@@ -112,12 +123,15 @@ impl FetchRoute {
             return vec![
                 FetchRoute::Cache,
                 FetchRoute::Store,
+                FetchRoute::SlowCache,
+                FetchRoute::SlowStore,
                 FetchRoute::Far,
                 FetchRoute::Upstream,
                 FetchRoute::Relayed,
             ];
         };
-        let hint = "the routes are warm, cache, store, far, upstream and relayed";
+        let hint =
+            "the routes are warm, cache, store, slow-cache, slow-store, far, upstream and relayed";
         let parse = |name| FetchRoute::from_str(name, false).expect(hint);
         names.split(',').map(parse).collect()
     }

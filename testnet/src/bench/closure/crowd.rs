@@ -101,6 +101,13 @@ fn measure_round(
 ) -> [f64; 4] {
     let laptops = 1..cluster.size();
     let ours = fetch_all(&mut cluster, clients, origin);
+    // The nodes' own counters omit the packets that were dropped and sent again.
+    let received_by_nodes: f64 = laptops
+        .clone()
+        .map(|laptop| cluster[laptop].cluster_metric("bulk_received_bytes"))
+        .sum();
+    let copy_len = received_by_nodes / clients.len() as f64;
+    let copies = cluster[0].cluster_metric("bulk_sent_bytes") / copy_len;
     for node in 0..cluster.size() {
         cluster[node].kill();
     }
@@ -119,7 +126,6 @@ fn measure_round(
         })
         .collect();
     let theirs = fetch_all(&mut cluster, &clients, origin);
-    let copies = ours.sent / theirs.sent * clients.len() as f64;
     [
         ours.seconds,
         theirs.seconds,
@@ -131,8 +137,6 @@ fn measure_round(
 struct CrowdFetchTotals {
     /// Until the last laptop has the closure.
     seconds: f64,
-    /// Bytes, by the host that has the closure.
-    sent: f64,
     /// Bytes, by all laptops.
     received: f64,
 }
@@ -143,7 +147,6 @@ fn fetch_all(
     origin: &SignedCorpus,
 ) -> CrowdFetchTotals {
     let network = cluster.network();
-    let sent = || network.traffic(0, "eth0").0 as f64;
     let received = || -> f64 {
         let laptops = 1..network.size();
         laptops
@@ -153,7 +156,6 @@ fn fetch_all(
     let nix_store = NixVersion::selected()
         .unwrap_or(NixVersion::Newer)
         .nix_store();
-    let sent_before = sent();
     let received_before = received();
     let seconds = timed(|| {
         in_parallel(0..clients.len(), |client| {
@@ -164,7 +166,6 @@ fn fetch_all(
     });
     CrowdFetchTotals {
         seconds,
-        sent: sent() - sent_before,
         received: received() - received_before,
     }
 }

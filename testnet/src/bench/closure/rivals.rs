@@ -1,11 +1,13 @@
 //! Compares the node with attic and harmonia, in turns, each with its default settings.
 //!
-//! All runs on the loopback of one host. Compressing only costs time there, so bytes are counted too.
+//! Most figures come from the loopback of one host, where the processors are the limit and compressing only costs time.
+//! One more fetch crosses a link that is the limit.
 
 use std::collections::BTreeMap;
 use std::env;
 
 use self::server::{ComparedServer, RunningCacheServer};
+use super::case::SLOW_MBIT;
 use super::fetch::{NixVersion, TimedNixFetch};
 use super::origin::SignedCorpus;
 use crate::bench::wrk::WrkLoadGenerator;
@@ -29,7 +31,9 @@ pub(in crate::bench) fn rivals(repeat: u32) -> Vec<ResultRow> {
         for round in 1..=repeat {
             for &side in &sides {
                 progress(&format!("{corpus}, {round} of {repeat}: {}", side.name()));
-                for ResultRow { what, ours, .. } in measure_server(side, &origin) {
+                let mut figures = measure_server(side, &origin);
+                figures.extend(measure_across_link(side, &origin));
+                for ResultRow { what, ours, .. } in figures {
                     let of_sides = samples.entry((what, ours.unit)).or_default();
                     of_sides.entry(side).or_default().push(ours.value);
                 }
@@ -68,14 +72,8 @@ fn measure_server(side: ComparedServer, origin: &SignedCorpus) -> Vec<ResultRow>
         rows.push(ResultRow::new("stored", stored as f64 / 1e6, "MB"));
     }
     if side != ComparedServer::NodeWithAtticClient {
-        let fetch = TimedNixFetch {
-            nix: NixVersion::selected().unwrap_or(NixVersion::Newer),
-            root: &origin.root,
-            link: &link,
-        };
-        let url = format!("http://{}{}", server.address, server.prefix);
         rows.extend(measure_cost("fetch", &server, &link, || {
-            fetch.time(&url, &server.key)
+            time_fetch(&server, &link, origin)
         }));
         rows.extend(narinfo_rates(&server, &link, origin));
     }
@@ -85,6 +83,28 @@ fn measure_server(side: ComparedServer, origin: &SignedCorpus) -> Vec<ResultRow>
         "MiB",
     ));
     rows
+}
+
+/// The time of a fetch from a new server on another host.
+fn measure_across_link(side: ComparedServer, origin: &SignedCorpus) -> Option<ResultRow> {
+    let link = TwoHostLink::limited(SLOW_MBIT);
+    let server = side.start_across(&link, origin)?;
+    let what = format!("fetch across {SLOW_MBIT} Mbit/s, time");
+    Some(ResultRow::new(
+        what,
+        time_fetch(&server, &link, origin),
+        "s",
+    ))
+}
+
+fn time_fetch(server: &RunningCacheServer, link: &TwoHostLink, origin: &SignedCorpus) -> f64 {
+    let fetch = TimedNixFetch {
+        nix: NixVersion::selected().unwrap_or(NixVersion::Newer),
+        root: &origin.root,
+        link,
+    };
+    let url = format!("http://{}{}", server.address, server.prefix);
+    fetch.time(&url, &server.key)
 }
 
 /// The cost of `work`, which returns its seconds.

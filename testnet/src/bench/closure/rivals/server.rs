@@ -1,4 +1,4 @@
-//! Starts each of the compared cache servers on the near host of a link.
+//! Starts each of the compared cache servers, on the near or the far host of a link.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -14,6 +14,7 @@ use crate::bench::{cpu, mib, progress};
 use crate::http::Request;
 use crate::jwt::{AtticTokenClaims, TokenSigningKey};
 use crate::link::TwoHostLink;
+use crate::netns::NetnsHandle;
 use crate::nix::NixClient;
 use crate::node::TestNode;
 use crate::program::{self, ServerProcess, rss_peak, until};
@@ -62,8 +63,39 @@ impl ComparedServer {
             ComparedServer::Node => node(link, origin),
             ComparedServer::Attic => attic(link, origin),
             ComparedServer::NodeWithAtticClient => node_with_attic_client(link, origin),
-            ComparedServer::Harmonia => harmonia(link, origin),
+            ComparedServer::Harmonia => harmonia(&link.near(), RIVAL, origin),
             ComparedServer::SharedStore => shared_store(link, origin),
+        }
+    }
+
+    /// Starts a server that has the corpus on the far host. With nodes, Nix asks a second one on the near host.
+    /// Returns `None` for the sides that are only compared on one host.
+    pub(super) fn start_across(
+        self,
+        link: &TwoHostLink,
+        origin: &SignedCorpus,
+    ) -> Option<RunningCacheServer> {
+        match self {
+            ComparedServer::Node => {
+                let member = link.member("");
+                member.push(&[&origin.root]).succeeds();
+                let receiver = link.receiver_of_cache(&member, origin.path_count, "");
+                Some(RunningCacheServer::of_nodes(vec![receiver, member], None))
+            }
+            ComparedServer::SharedStore => {
+                let key = origin.key.public.clone();
+                let config = format!("[nix-store]\npublic-keys = [{key:?}]\n");
+                let nodes = link.share_store(&origin.store, &origin.key, &config);
+                Some(RunningCacheServer {
+                    key,
+                    ..RunningCacheServer::of_nodes(nodes.into(), None)
+                })
+            }
+            ComparedServer::Harmonia => {
+                let address = SocketAddr::new(link.far_address(), RIVAL.port());
+                Some(harmonia(&link.far(), address, origin))
+            }
+            ComparedServer::Attic | ComparedServer::NodeWithAtticClient => None,
         }
     }
 }
@@ -191,7 +223,7 @@ fn attic(link: &TwoHostLink, origin: &SignedCorpus) -> RunningCacheServer {
     command
         .args(["--config", CONFIG])
         .env("ATTIC_SERVER_TOKEN_HS256_SECRET_BASE64", secret);
-    let daemon = start_rival(link, &mut command, dir.path(), &config);
+    let daemon = start_rival(&link.near(), RIVAL, &mut command, dir.path(), &config);
 
     let user = attic_login(
         link,
@@ -216,17 +248,17 @@ fn attic(link: &TwoHostLink, origin: &SignedCorpus) -> RunningCacheServer {
     }
 }
 
-fn harmonia(link: &TwoHostLink, origin: &SignedCorpus) -> RunningCacheServer {
+fn harmonia(host: &NetnsHandle, address: SocketAddr, origin: &SignedCorpus) -> RunningCacheServer {
     let dir = temp_dir();
     let store = origin.store.physical_path("/nix/store");
     let secret = origin.key.secret_file();
     let config =
-        format!("bind = '{RIVAL}'\nreal_nix_store = {store:?}\nsign_key_paths = [{secret:?}]");
-    let mut command = link.near().command(program_from_env(HARMONIA));
+        format!("bind = '{address}'\nreal_nix_store = {store:?}\nsign_key_paths = [{secret:?}]");
+    let mut command = host.command(program_from_env(HARMONIA));
     command.env("CONFIG_FILE", CONFIG).env("RUST_LOG", "warn");
-    let daemon = start_rival(link, &mut command, dir.path(), &config);
+    let daemon = start_rival(host, address, &mut command, dir.path(), &config);
     RunningCacheServer {
-        address: RIVAL,
+        address,
         prefix: "",
         key: origin.key.public.clone(),
         push: None,
@@ -235,7 +267,8 @@ fn harmonia(link: &TwoHostLink, origin: &SignedCorpus) -> RunningCacheServer {
 }
 
 fn start_rival(
-    link: &TwoHostLink,
+    host: &NetnsHandle,
+    address: SocketAddr,
     command: &mut Command,
     dir: &Path,
     config: &str,
@@ -243,7 +276,7 @@ fn start_rival(
     fs::write(dir.join(CONFIG), config).expect("write a configuration");
     let daemon = ServerProcess::start(command.current_dir(dir), &dir.join("log"));
     daemon.wait_for("the server to answer", || {
-        link.near().enter(|| Request::get("/").send(RIVAL).ok())
+        host.enter(|| Request::get("/").send(address).ok())
     });
     daemon
 }
