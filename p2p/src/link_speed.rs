@@ -93,12 +93,15 @@ impl LinkSpeed {
         rivals: impl FnOnce() -> Vec<Self>,
         now: Instant,
     ) -> bool {
-        let recipients = u64::from(recipients);
-        let undivided = self.rate().map(|rate| rate.saturating_mul(recipients));
-        let Some(rate @ ..AMPLE_RATE) = undivided else {
+        let Some(own_rate) = self.rate() else {
             return false;
         };
-        if !self.has_replied_within(OUTRUN_FOR, now) {
+        let rate = own_rate.saturating_mul(recipients.into());
+        let ample_rate = match recipients {
+            0 | 1 => AMPLE_RATE,
+            _ => SHARED_AMPLE_RATE,
+        };
+        if rate >= ample_rate || !self.has_replied_within(OUTRUN_FOR, now) {
             return false;
         }
         let mut tried = rivals();
@@ -152,6 +155,9 @@ const WINDOW_TIME: Duration = Duration::from_millis(200);
 const WINDOW_TIME_MAX: Duration = Duration::from_secs(4);
 /// A peer that sends this many bytes a second is never outrun, since it clears its queued requests in half a second.
 const AMPLE_RATE: u64 = 2_000_000;
+/// The same bound for a peer with several recipients. It is far lower, because they share the rate so unevenly that one
+/// of them may underestimate the total by a factor of three.
+const SHARED_AMPLE_RATE: u64 = 250_000;
 /// A link that has been outrun is no longer measured, so it is tried again after this time.
 const OUTRUN_FOR: Duration = Duration::from_secs(30);
 
@@ -287,7 +293,14 @@ mod tests {
     fn a_link_that_is_slow_because_of_other_recipients_is_not_outrun() {
         let slow = SimulatedLink::new(Duration::ZERO).one_by_one(16);
         let now = slow.last_reply_at.unwrap();
-        assert!(!slow.is_outrun(16, || vec![LinkSpeed::default()], now));
+        assert!(!slow.is_outrun(2, || vec![LinkSpeed::default()], now));
+    }
+
+    #[test]
+    fn a_peer_that_is_very_slow_for_all_its_recipients_is_outrun() {
+        let slow = SimulatedLink::new(Duration::ZERO).one_by_one(400);
+        let now = slow.last_reply_at.unwrap();
+        assert!(slow.is_outrun(2, || vec![LinkSpeed::default()], now));
     }
 
     #[test]
