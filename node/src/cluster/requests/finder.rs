@@ -485,7 +485,7 @@ impl QuerySender {
             .into_iter()
             .map(|record| (key_of(&record), record))
             .collect();
-        for query in batch.iter_mut().filter(|it| it.awaited.contains(&from)) {
+        for query in batch.iter_mut().filter(|one| one.awaited.contains(&from)) {
             query.awaited.retain(|node| *node != from);
             let Some(record) = records.remove(&query.key) else {
                 continue;
