@@ -3,9 +3,9 @@
 //! A frame is exactly one zstd frame that decodes to exactly one chunk. Each carries its own length and no dictionary,
 //! so frames laid end to end are a valid `.nar.zst`: a node serves a NAR by concatenating what it stores.
 //!
-//! Frames are deterministic. [`FrameFormatVersion`] pins the compressor's level and flags, and `Cargo.lock` its version, so
-//! every node turns a chunk into the same bytes and a download begun at one node can be resumed at another. A golden
-//! vector in the tests fails when an update would change the bytes.
+//! Frames are deterministic. [`FrameFormatVersion`] pins the compressor's level and flags, and `Cargo.lock` its
+//! version, so every node turns a chunk into the same bytes and a download begun at one node can be resumed at another.
+//! A golden vector in the tests fails when an update would change the bytes.
 
 use serde::{Deserialize, Serialize};
 use thiserror::Error;

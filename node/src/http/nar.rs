@@ -5,8 +5,8 @@
 //!
 //! Before sending the status line, the node locates every chunk, checks that each pack exists and is long enough, and
 //! reads and verifies the first block. Corrupt chunks are refetched from the cluster, even mid-response
-//! ([`MidResponseRepair`]). If no source has them, the connection is aborted without sending wrong bytes, and the NAR is a 404
-//! until pushed again. So corruption costs at most a truncated 200 for the requests in flight.
+//! ([`MidResponseRepair`]). If no source has them, the connection is aborted without sending wrong bytes, and the NAR
+//! is a 404 until pushed again. So corruption costs at most a truncated 200 for the requests in flight.
 //!
 //! A NAR that is not stored comes from a *source* (a member, the S3 bucket or an upstream): see [`crate::resolve`].
 

@@ -4,9 +4,9 @@
 //! A *dot* is a record's id, and a *row* is its index entry. A record is *live* until a removal names it, and is also
 //! *published* if a writer of the cache wrote it. A *version* is a path with one particular NAR, named by a `NarTag`.
 //!
-//! A removal on request is two records. The [`PathRemovalRecord`](crate::record::PathRemovalRecord) names the path's records,
-//! so a concurrent push survives it, and a checkpoint (log compaction) drops it with them. The *tombstone* names the
-//! path and a time, and stays for [`Directory::TOMBSTONE_LIFETIME`].
+//! A removal on request is two records. The [`PathRemovalRecord`](crate::record::PathRemovalRecord) names the path's
+//! records, so a concurrent push survives it, and a checkpoint (log compaction) drops it with them. The *tombstone*
+//! names the path and a time, and stays for [`Directory::TOMBSTONE_LIFETIME`].
 //!
 //! A tombstone does not affect the record of a new push. It ends whatever only repeats a push from before its time: a
 //! stored path of a member that comes back, a peer's reply, or a *renewal*, which is a record that is written again

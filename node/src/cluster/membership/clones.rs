@@ -1,9 +1,9 @@
 //! Detects that a second process runs with this node's identity, as on a cloned machine.
 //!
 //! Other members mistake each copy's connection for a restart of the other copy, so neither stays connected. In each
-//! handshake a node signs a note about its current start, and members hand such notes back. From them, [`CloneDetector`]
-//! proves that two starts overlap. Older members do not hand notes back, so a node without a lasting connection also
-//! dials its own former addresses, where the original may run.
+//! handshake a node signs a note about its current start, and members hand such notes back. From them,
+//! [`CloneDetector`] proves that two starts overlap. Older members do not hand notes back, so a node without a lasting
+//! connection also dials its own former addresses, where the original may run.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

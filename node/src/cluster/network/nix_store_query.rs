@@ -51,8 +51,8 @@ pub(crate) enum NixStoreQuery {
         cache: CacheId,
         hashes: Vec<StorePathHash>,
     },
-    /// Makes the sharer hash a path, and reply [`NixStoreReply::Intact`] if it matches `nar`. It is sent only to a member
-    /// that has replied [`NixStoreReply::Unhashed`].
+    /// Makes the sharer hash a path, and reply [`NixStoreReply::Intact`] if it matches `nar`. It is sent only to a
+    /// member that has replied [`NixStoreReply::Unhashed`].
     Hash {
         cache: CacheId,
         hash: StorePathHash,
