@@ -72,9 +72,6 @@ pub const STALLED_AFTER: Duration = Duration::from_secs(1);
 pub const NO_SOURCE_AFTER: Duration = Duration::from_secs(5);
 /// A client's download fails if no chunk arrives for this long, however busy its sources are. Nix waits five minutes.
 pub const WAIT_MAX: Duration = Duration::from_secs(240);
-/// How long a wired holder that is alive may withhold a NAR before a wireless source is used. On a crowded access
-/// point, a request is often queued for over 20 s.
-pub const WIRELESS_AFTER: Duration = Duration::from_secs(120);
 
 /// The parameters of a download.
 #[derive(Clone, Debug)]

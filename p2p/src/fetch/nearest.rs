@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use super::requests::SentRequest;
 use super::sources::ChunkSource;
-use super::{FetchAction, FetchScheduler, STALLED_AFTER, SourceTier, WIRELESS_AFTER};
+use super::{FetchAction, FetchScheduler, STALLED_AFTER, SourceTier};
 use crate::ids::NodeId;
 use crate::link_speed::OUTRUN_FACTOR;
 use crate::peer_stats::{DownloadUrgency, PeerSnapshot, PeerTable};
@@ -30,7 +30,7 @@ impl FetchScheduler {
             SourceTier::Crowded | SourceTier::Site | SourceTier::Wan => {
                 source.is_worth_waiting_for(now, BUSY_BEFORE_FAR) && is_fast_enough(near)
             }
-            SourceTier::Wireless => !source.has_refused_for(now, WIRELESS_AFTER),
+            SourceTier::Wireless => true,
             SourceTier::Paused => source.is_worth_waiting_for(now, BUSY_BEFORE_PAUSED),
         };
         // A wireless source waits for a wired one, so a source that waited for it in turn might never be used.
@@ -58,7 +58,7 @@ impl FetchScheduler {
         let age = now.saturating_sub(request.issued_at);
         match tier {
             // On busy Wi-Fi a stall says little. The caller re-rates wireless sources once no wired one is alive.
-            SourceTier::Wireless => age >= WIRELESS_AFTER,
+            SourceTier::Wireless => false,
             SourceTier::Paused => age >= BUSY_BEFORE_PAUSED || is_stalled(now, request, peers),
             _ => age >= BUSY_BEFORE_FAR || is_stalled(now, request, peers),
         }

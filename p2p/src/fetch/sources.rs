@@ -50,13 +50,9 @@ impl ChunkSource {
     /// Whether the source works, and has not been refusing requests for longer than `timeout`.
     pub(super) fn is_worth_waiting_for(&self, now: Duration, timeout: Duration) -> bool {
         match self.busy_since {
-            Some(_) => !self.demoted && !self.has_refused_for(now, timeout),
+            Some(since) => !self.demoted && now < since + timeout,
             None => self.is_ready(now),
         }
-    }
-
-    pub(super) fn has_refused_for(&self, now: Duration, time: Duration) -> bool {
-        self.busy_since.is_some_and(|since| now >= since + time)
     }
 
     /// A wireless source is only a reserve, so it must not take the place of a demoted wired one.

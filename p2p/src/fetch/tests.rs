@@ -278,16 +278,6 @@ fn a_far_source_replaces_a_demoted_wired_one_although_a_wireless_one_is_nearer()
 }
 
 #[test]
-fn a_wireless_source_gets_a_request_that_a_wired_one_withholds_for_minutes() {
-    let (mut fetch, mut peers) = fetch(1, u64::MAX);
-    fetch.handle(at(0), source(1, SourceTier::Lan), &mut peers);
-    fetch.handle(at(0), source(2, SourceTier::Wireless), &mut peers);
-    assert!(requested(&fetch.handle(at(60_000), FetchEvent::Tick, &mut peers)).is_empty());
-    let actions = fetch.handle(WIRELESS_AFTER, FetchEvent::Tick, &mut peers);
-    assert_eq!(requested(&actions)[0].0, node(2));
-}
-
-#[test]
 fn a_source_that_falls_behind_another_loses_its_requests() {
     let (mut fetch, mut peers) = fetch(1, u64::MAX);
     fetch.handle(at(0), source(1, SourceTier::Lan), &mut peers);

@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use attic_p2p::fetch::{FetchEvent, STALLED_AFTER, SourceTier, WAIT_MAX, WIRELESS_AFTER};
+use attic_p2p::fetch::{FetchEvent, STALLED_AFTER, SourceTier, WAIT_MAX};
 use attic_p2p::ids::NodeId;
 use attic_p2p::link::PeerLink;
 use attic_p2p::wire::{SectionAvailability, SectionSet};
@@ -36,6 +36,8 @@ pub(super) struct TransferPeer {
     intent: Option<Vec<u32>>,
     link: PeerLink,
     queried_at: Instant,
+    /// When the peer last sent a chunk of this NAR, or else `queried_at`.
+    pub(super) chunk_at: Instant,
 }
 
 /// Whether the scheduler has a peer's latest `tier` and `have`.
@@ -59,6 +61,7 @@ impl TransferPeer {
             intent: None,
             link,
             queried_at: Instant::now(),
+            chunk_at: Instant::now(),
         }
     }
 
@@ -128,7 +131,7 @@ impl TransferPeer {
         }
         if tier == SourceTier::Wireless {
             // Wi-Fi is a last resort, so the wait is long. If no wired holder is alive, callers pass `Lan` instead.
-            return self.is_holder && self.queried_at.elapsed() < WIRELESS_AFTER;
+            return self.is_holder && self.is_alive();
         }
         // A peer that is only guessed to have chunks gets less time than one that is known to have or fetch the NAR.
         let timeout = if self.is_holder || self.is_downloader {
@@ -159,6 +162,16 @@ impl TransferPeer {
         self.have != Some(SectionAvailability::Nothing)
             && !self.link.is_silent(DEAD_AFTER)
             && !self.link.is_stalled(self.queried_at, DEAD_AFTER)
+            && !self.is_withholding()
+    }
+
+    /// Returns whether this NAR's chunks are overdue. They may be queued for long if the link delivers other NARs.
+    fn is_withholding(&self) -> bool {
+        let waited = self.chunk_at.elapsed();
+        if waited < IDLE_MAX {
+            return false;
+        }
+        waited >= QUEUED_MAX || !self.link.has_delivered_since(Instant::now() - IDLE_MAX)
     }
 
     pub(super) fn is_missing_chunks(&self) -> bool {
@@ -204,3 +217,7 @@ impl TransferPeer {
 const GUESS_TIMEOUT: Duration = Duration::from_millis(300);
 /// This is below the 5 s after which a download without a source fails.
 const DEAD_AFTER: Duration = Duration::from_secs(3);
+/// This is below the 30 s after which a download fails if its links deliver next to nothing.
+const IDLE_MAX: Duration = Duration::from_secs(20);
+/// This is below the 240 s after which a download without a new chunk fails in any case.
+const QUEUED_MAX: Duration = Duration::from_secs(120);

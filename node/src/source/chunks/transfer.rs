@@ -492,7 +492,11 @@ impl RunningChunkTransfer {
         if let Some(peer) = &mut known
             && scheduler.is_some()
         {
-            peer.has_lost_chunk |= matches!(response.body, ReplyData::NotFound(_));
+            match response.body {
+                ReplyData::NotFound(_) => peer.has_lost_chunk = true,
+                ReplyData::Chunk { .. } => peer.chunk_at = Instant::now(),
+                _ => {}
+            }
         }
         let Some(peer) = known.filter(|peer| peer.query.id == response.call) else {
             if let Some(scheduler) = scheduler {

@@ -75,6 +75,24 @@ fn a_laptop_on_wifi_serves_only_while_no_wired_member_does() {
 }
 
 #[test]
+fn a_wired_holder_that_sends_next_to_nothing_fails_no_download() {
+    let mut cluster = ProcessCluster::with_config(3, ONE_COPY);
+    cluster.make_wireless(1);
+    let mut cluster = cluster.join_all();
+    let path = random_path("trickle", 8 << 20);
+    cluster[0].push(&[&path]).succeeds();
+    cluster[1].push(&[&path]).succeeds();
+    // The laptop's log has the other path before this one.
+    cluster[1]
+        .push(&[random_path("trickle-last", 1000)])
+        .succeeds();
+    cluster.wait_listed(2);
+    cluster.network().limit(0, Some(1500));
+
+    cluster[2].read_complete(&path);
+}
+
+#[test]
 fn a_slow_wired_holder_loses_to_a_fast_wireless_one() {
     let mut cluster = ProcessCluster::with_config(3, ONE_COPY);
     cluster.make_wireless(1);
