@@ -69,7 +69,7 @@
 //! | `sys` | tools that know nothing about the node |
 //!
 //! ```
-//! use attic_node_core::config::{Config, Sources};
+//! use attic_node_core::config::{Config, ConfigSources};
 //! use attic_node_core::node::Node;
 //!
 //! # #[tokio::main]
@@ -77,7 +77,7 @@
 //! # let dir = tempfile::tempdir()?;
 //! let data_dir = dir.path().display().to_string();
 //! let flags = vec![("data-dir", data_dir), ("http.listen", "127.0.0.1:0".to_owned())];
-//! let node = Node::start(Config::load(&Sources::from_flags(flags))?).await?;
+//! let node = Node::start(Config::load(&ConfigSources::from_flags(flags))?).await?;
 //! println!("serving on {}", node.addresses().join(", "));
 //! node.shutdown().await?;
 //! # Ok(())
