@@ -76,7 +76,7 @@ fn every_mutant_has_its_test() {
     // Search this file for the `assert_caught` calls.
     let source = include_str!("mutants.rs");
     for mutant in Mutant::value_variants() {
-        let call = format!("is_caught(Mutant::{mutant:?},");
+        let call = format!("assert_caught(Mutant::{mutant:?},");
         assert!(source.contains(&call), "{mutant:?}");
     }
 }
