@@ -70,6 +70,11 @@ impl LinkSpeed {
         self.round_trip + Duration::from_micros(len.saturating_mul(1_000_000) / rate)
     }
 
+    /// Whether the rate is measured, and is at least 120 Mbit/s.
+    pub fn is_fast(&self) -> bool {
+        self.rate().is_some_and(|rate| rate >= FAST_RATE)
+    }
+
     /// Whether the rate is below 120 Mbit/s. Until it is measured, a far or wireless link is slow.
     ///
     /// A busy machine can make a fast link look slow. The link then carries only deltas, which are not measured, so the

@@ -596,7 +596,7 @@ const HAVES_MAX: u32 = 1 << 16;
 pub(crate) const MANIFEST_PART_LEN_MIN: usize = 64 << 10;
 const MANIFEST_PARTS_MAX: u32 = (MANIFEST_LEN_MAX / MANIFEST_PART_LEN_MIN) as u32;
 /// This exceeds the number of chunks that the manifest of a small NAR may have.
-const SMALL_NAR_REPLIES_MAX: u32 = 128;
+const SMALL_NAR_REPLIES_MAX: u32 = 512;
 /// These limit the late replies that are tolerated in total, and for each cancelled `Have` query.
 const LATE_REPLIES_MAX: u64 = 1 << 20;
 const LATE_HAVES_MAX: u32 = 1024;

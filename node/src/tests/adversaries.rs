@@ -76,19 +76,28 @@ pub(super) fn break_first_streams(stream: BulkStream, store: Store) -> BoxFuture
     })
 }
 
-/// Answers only requests for whole NARs of one chunk.
+/// Answers only requests for whole NARs.
 pub(super) fn send_only_small_nars(stream: BulkStream, store: Store) -> BoxFuture<'static, ()> {
     Box::pin(async move {
         let mut requester = RequesterStream::greet(stream).await;
         while let Some(frame) = requester.next().await {
             if let Frame::GetMany { req, objects } = frame {
                 requester.send(manifest(&store, req, &objects[0])).await;
-                requester
-                    .send(data(req, 0, frames(&store, &objects[0]).remove(0)))
-                    .await;
+                for (chunk, frame) in (0..).zip(frames(&store, &objects[0])) {
+                    requester.send(data(req, chunk, frame)).await;
+                }
             }
         }
     })
+}
+
+/// Damages the last frame of a NAR, so that the receiver has accepted the others by then.
+pub(super) fn damage_last_frame(stream: BulkStream, store: Store) -> BoxFuture<'static, ()> {
+    Box::pin(serve_wrong_chunks(stream, store, |frames, chunk| {
+        let mut frame = frames[chunk].to_vec();
+        frame[0] ^= u8::from(chunk + 1 == frames.len());
+        vec![frame.into()]
+    }))
 }
 
 /// Refuses whole NARs. Says what it has only long after the manifest, and keeps its link busy
@@ -251,8 +260,11 @@ async fn serve(
             }
             Frame::GetMany { req, objects } => {
                 requester.send(manifest(&store, req, &objects[0])).await;
-                for frame in make_reply(&frames(&store, &objects[0]), req, 0, false) {
-                    requester.send(frame).await;
+                let frames = frames(&store, &objects[0]);
+                for chunk in 0..frames.len() as u32 {
+                    for frame in make_reply(&frames, req, chunk, false) {
+                        requester.send(frame).await;
+                    }
                 }
             }
             Frame::Get {

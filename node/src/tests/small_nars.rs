@@ -1,5 +1,8 @@
 //! Tests small NARs, which are transferred complete in reply to a single request.
 
+use std::time::Instant;
+
+use attic_p2p::link_speed::TransferSample;
 use futures::future::{join, join_all};
 
 use crate::exchange::BanCause;
@@ -25,10 +28,37 @@ async fn small_nars_need_no_other_request() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn on_a_fast_link_a_nar_of_almost_4_mib_needs_no_other_request() {
+    let serving = vec![ServingMode::By(adversaries::send_only_small_nars)];
+    let contents = noise("medium", 4_000_000);
+    let (client, holders, announced) = client_and_holders(&contents, serving).await;
+    record_fast_link(&client, &holders[0]);
+    assert!(client.fetch(&announced).await.unwrap() == holders[0].frames(&announced));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_sender_of_a_wrong_small_nar_is_banned_and_replaced() {
-    let contents = noise("flipped", 1000);
-    let (client, _liars, announced) =
-        client_and_holders(&contents, vec![ServingMode::By(adversaries::flip_bits)]).await;
+    assert_wrong_sender_is_replaced(1000).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_wrong_frame_after_accepted_ones_does_not_fail_the_download() {
+    assert_wrong_sender_is_replaced(2_000_000).await;
+}
+
+fn record_fast_link(client: &TestPeer, holder: &TestPeer) {
+    client.network.link(holder.node).measure(TransferSample {
+        len: 1 << 30,
+        is_delta: false,
+        requested_at: Instant::now(),
+    });
+}
+
+async fn assert_wrong_sender_is_replaced(len: usize) {
+    let contents = noise("flipped", len);
+    let serving = vec![ServingMode::By(adversaries::damage_last_frame)];
+    let (client, liars, announced) = client_and_holders(&contents, serving).await;
+    record_fast_link(&client, &liars[0]);
     let honest = TestPeer::start(9, ServingMode::Honestly).await;
     honest.import(&contents);
     client.connect(&honest).await;
