@@ -11,6 +11,7 @@ use std::time::Duration;
 use attic_p2p::fetch::{FetchEvent, STALLED_AFTER, SourceTier, WAIT_MAX};
 use attic_p2p::ids::NodeId;
 use attic_p2p::link::PeerLink;
+use attic_p2p::progress::RATE_SPAN;
 use attic_p2p::wire::{SectionAvailability, SectionSet};
 use tokio::time::Instant;
 
@@ -217,7 +218,7 @@ impl TransferPeer {
 const GUESS_TIMEOUT: Duration = Duration::from_millis(300);
 /// This is below the 5 s after which a download without a source fails.
 const DEAD_AFTER: Duration = Duration::from_secs(3);
-/// This is below the 30 s after which a download fails if its links deliver next to nothing.
-const IDLE_MAX: Duration = Duration::from_secs(20);
-/// This is below the 240 s after which a download without a new chunk fails in any case.
-const QUEUED_MAX: Duration = Duration::from_secs(120);
+/// This elapses before a download fails because its links deliver next to nothing.
+const IDLE_MAX: Duration = Duration::from_secs(RATE_SPAN.as_secs() * 2 / 3);
+/// This elapses before a download without a new chunk fails in any case.
+const QUEUED_MAX: Duration = Duration::from_secs(WAIT_MAX.as_secs() / 2);

@@ -3,6 +3,7 @@
 //! Bytes between two wireless members cross the air twice. On a busy access point every holder looks slow, and turning
 //! to wireless members would only add to the load. So a holder is judged by its rate for all its recipients together.
 
+use std::cell::LazyCell;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -10,8 +11,10 @@ use std::time::{Duration, Instant};
 use attic_p2p::fetch::SourceTier;
 use attic_p2p::ids::NodeId;
 use attic_p2p::link_speed::LinkSpeed;
+use attic_p2p::network::RequestError;
 use parking_lot::Mutex;
 
+use crate::cluster::network::call::CallError;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::request::CountOtherRecipients;
 use crate::exchange::ChunkExchange;
@@ -48,21 +51,21 @@ impl SlowHolderDetector {
         if !holders.iter().any(is_wireless) {
             return;
         }
+        let rivals = LazyCell::new(|| self.wireless_speeds());
+        let is_outrun = |node: &NodeId, recipients| {
+            let speed = self.exchange.speed(node).unwrap_or_default();
+            speed.is_outrun(recipients, || rivals.clone(), Instant::now())
+        };
         for (node, tier) in holders {
             // The test with one recipient comes first, so that a fast holder is never queried for its count.
             if *tier == SourceTier::Lan
-                && self.is_outrun(node, 1)
+                && is_outrun(node, 1)
                 && let Some(recipients) = self.recipients(*node)
-                && self.is_outrun(node, recipients)
+                && is_outrun(node, recipients)
             {
                 *tier = SourceTier::Site;
             }
         }
-    }
-
-    fn is_outrun(&self, node: &NodeId, recipients: u32) -> bool {
-        let speed = self.exchange.speed(node).unwrap_or_default();
-        speed.is_outrun(recipients, || self.wireless_speeds(), Instant::now())
     }
 
     /// Wireless members share one radio channel, so the speed of any of them represents that of the wireless holders.
@@ -86,12 +89,18 @@ impl SlowHolderDetector {
         if load.next_query_at.take_if(|at| *at <= now).is_some() {
             let context = self.context.clone();
             let loads = Arc::clone(&self.loads);
+            let last_count = load.recipients;
             // This task ends with the deadline of its request.
             spawn(async move {
-                // An older member drops the query, and counts as serving only this node.
-                let others = context.call(node, CountOtherRecipients).await.unwrap_or(0);
+                let recipients = match context.call(node, CountOtherRecipients).await {
+                    Ok(others) => Some(others.saturating_add(1)),
+                    // An older member drops the query, and counts as serving only this node.
+                    Err(CallError::Request(RequestError::Failed)) => last_count.or(Some(1)),
+                    // Queries time out when the Wi-Fi is congested, which does not mean that the others have left.
+                    Err(_) => last_count,
+                };
                 let load = HolderLoad {
-                    recipients: Some(others.saturating_add(1)),
+                    recipients,
                     next_query_at: Some(Instant::now() + QUERY_EVERY),
                 };
                 loads.lock().insert(node, load);
