@@ -115,12 +115,14 @@ impl SourceTable {
     }
 
     pub(super) fn add_section(&mut self, node: NodeId, section: u32) {
+        let crowd_tier = self.crowd_tier();
         let Some(source) = self.map.get_mut(&node) else {
             return;
         };
         if source.have.insert(section) && source.is_usable() {
+            let is_in_crowd = !source.is_complete && source.tier <= crowd_tier;
             self.source_counts[section as usize] += 1;
-            self.fetching_counts[section as usize] += u16::from(!source.is_complete);
+            self.fetching_counts[section as usize] += u16::from(is_in_crowd);
         }
         if source.have.is_full() && !source.is_complete {
             // The source has finished fetching, so it leaves the crowd.
