@@ -60,8 +60,10 @@ pub(super) async fn run(context: &Context, subcommand: PinCommand) -> Result<()>
             if json.json {
                 return ui.json(&pin);
             }
-            let (name, path) = (&pin.name, &pin.path);
-            ui.note(format_args!("✅ Rolled \"{name}\" back to {path}"));
+            ui.note(format_args!(
+                "✅ Rolled \"{}\" back to {}",
+                pin.name, pin.path
+            ));
             Ok(())
         }
         PinCommand::List(args) => {

@@ -51,7 +51,9 @@ async fn print_status(context: &Context, json: bool) -> Result<()> {
     }
     print(ui, &status)?;
     for entry in &missing {
-        let (build, reference, offer) = (&entry.build, &entry.reference, &entry.offer);
+        let build = &entry.build;
+        let reference = &entry.reference;
+        let offer = &entry.offer;
         let push = ui.command(format_args!("push CACHE /nix/store/{reference}"));
         if *offer == PathOfferStatus::Source {
             ui.note(format_args!(

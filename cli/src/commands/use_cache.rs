@@ -243,9 +243,9 @@ async fn add_cache(
 
 /// Whether Nix's system-wide settings already have the cache's URL and all its keys.
 fn is_set_for_all(substituter: &Substituter) -> bool {
-    let (url, keys) = (&substituter.url, &substituter.public_keys);
+    let keys = &substituter.public_keys;
     NixSettings::of_system().is_ok_and(|settings| {
-        settings.has_substituter(url) && keys.iter().all(|key| settings.has_key(key))
+        settings.has_substituter(&substituter.url) && keys.iter().all(|key| settings.has_key(key))
     })
 }
 

@@ -255,7 +255,8 @@ impl Publisher {
                 return Ok(false);
             }
             let checked = self.check_and_sign(cache, info, PathArrival::Pushed, times.pushed_at)?;
-            let (mut row, needs_write) = (checked.row, checked.needs_write);
+            let needs_write = checked.needs_write;
+            let mut row = checked.row;
             let has_new_pushers = self.update_pushers(cache, &mut row, push, false);
             // The store counts `published_at` as a use, so the copy takes over the path's time of last use.
             row.published_at = times.used_at;

@@ -124,7 +124,8 @@ fn source_fields(status: &NodeStatus, now: u64) -> Vec<StatusField> {
 
 /// Shows whether members may fetch from the Nix store, and whether Nix waits for their builds ("build once").
 fn sharing_fields(ui: &Ui, snapshot: &StatusSnapshot) -> Vec<StatusField> {
-    let (nix_store, builds) = (&snapshot.status.nix_store, &snapshot.status.builds);
+    let nix_store = &snapshot.status.nix_store;
+    let builds = &snapshot.status.builds;
     let mut fields = Vec::new();
     let offer = &nix_store.offer;
     // A pause also limits the machine's other work for members, so it is shown even if the store is not shared.

@@ -27,7 +27,8 @@ pub(super) struct HookChange<'a> {
 
 impl HookChange<'_> {
     fn write_lines(&self, conf: &mut NixConf) {
-        let (setting, more_lines) = (self.kind.setting, self.kind.more_lines);
+        let setting = self.kind.setting;
+        let more_lines = self.kind.more_lines;
         let lines = format!("{setting} = {}\n{more_lines}", self.script.display());
         conf.set_last_settings(&self.kind.block, &lines);
     }
