@@ -2,7 +2,9 @@
 //!
 //! **Shape** on the wire, both ways: a big-endian `u32`, then that many bytes.
 
+use std::fmt::Debug;
 use std::io;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -44,17 +46,25 @@ pub(crate) fn behaviour() -> ControlBehaviour {
     request_response::Behaviour::new([(PROTOCOL, ProtocolSupport::Full)], config)
 }
 
+/// Follows a long response while it arrives.
+pub trait ResponseObserver: Debug + Send + Sync {
+    /// Reports that `received` of `total` bytes have arrived. It is not called for the last part, and must not block.
+    fn on_progress(&self, received: u64, total: u64);
+}
+
 #[derive(Debug)]
 pub(crate) struct ControlRequest {
     pub(crate) body: Bytes,
     /// For an outgoing request, the peer's statistics. Recorded progress keeps the request from timing out.
     pub(crate) link: Option<PeerLink>,
+    pub(crate) observer: Option<Arc<dyn ResponseObserver>>,
 }
 
-/// Reads and writes length-prefixed messages. Each stream has its own clone, which keeps `link` for the response.
+/// Reads and writes length-prefixed messages. Each stream has its own clone, which keeps its fields for the response.
 #[derive(Clone, Default)]
 pub(crate) struct ControlCodec {
     link: Option<PeerLink>,
+    observer: Option<Arc<dyn ResponseObserver>>,
 }
 
 impl request_response::Codec for ControlCodec {
@@ -67,15 +77,20 @@ impl request_response::Codec for ControlCodec {
         _: &StreamProtocol,
         io: &mut T,
     ) -> io::Result<ControlRequest> {
-        let body = read(io, REQUEST_LEN_MAX, None).await?;
-        Ok(ControlRequest { body, link: None })
+        let body = read(io, REQUEST_LEN_MAX, None, None).await?;
+        Ok(ControlRequest {
+            body,
+            link: None,
+            observer: None,
+        })
     }
 
     async fn read_response<T>(&mut self, _: &StreamProtocol, io: &mut T) -> io::Result<Bytes>
     where
         T: AsyncRead + Unpin + Send,
     {
-        read(io, RESPONSE_LEN_MAX, self.link.as_ref()).await
+        let observer = self.observer.as_deref();
+        read(io, RESPONSE_LEN_MAX, self.link.as_ref(), observer).await
     }
 
     async fn write_request<T: AsyncWrite + Unpin + Send>(
@@ -85,6 +100,7 @@ impl request_response::Codec for ControlCodec {
         request: ControlRequest,
     ) -> io::Result<()> {
         self.link = request.link;
+        self.observer = request.observer;
         write(io, &request.body, REQUEST_LEN_MAX).await
     }
 
@@ -102,6 +118,7 @@ async fn read(
     io: &mut (impl AsyncRead + Unpin),
     len_max: usize,
     link: Option<&PeerLink>,
+    observer: Option<&dyn ResponseObserver>,
 ) -> io::Result<Bytes> {
     let mut len = [0; 4];
     io.read_exact(&mut len).await?;
@@ -120,6 +137,11 @@ async fn read(
         if let Some(link) = link {
             link.record_reply_bytes(body.len() - filled);
             link.record_transfer(begun_at);
+        }
+        if let Some(observer) = observer
+            && body.len() < len as usize
+        {
+            observer.on_progress(body.len() as u64, len.into());
         }
     }
     Ok(body.into())
@@ -152,7 +174,7 @@ mod tests {
     fn an_announced_length_beyond_the_bound_is_refused_unread() {
         for (len, max) in [(u32::MAX, RESPONSE_LEN_MAX), (65_537, REQUEST_LEN_MAX)] {
             let mut io = Cursor::new([&len.to_be_bytes()[..], &[0; 8]].concat());
-            let error = block_on(read(&mut io, max, None)).unwrap_err();
+            let error = block_on(read(&mut io, max, None, None)).unwrap_err();
             assert_eq!(error.kind(), io::ErrorKind::InvalidData);
             assert_eq!(io.position(), 4);
         }
@@ -161,8 +183,28 @@ mod tests {
     #[test]
     fn a_body_that_ends_early_is_refused() {
         let mut io = Cursor::new([&4u32.to_be_bytes()[..], &[0; 3]].concat());
-        let error = block_on(read(&mut io, REQUEST_LEN_MAX, None)).unwrap_err();
+        let error = block_on(read(&mut io, REQUEST_LEN_MAX, None, None)).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::UnexpectedEof);
+    }
+
+    #[test]
+    fn an_observer_sees_each_part_of_a_response_but_the_last() {
+        #[derive(Debug, Default)]
+        struct Recorder(parking_lot::Mutex<Vec<(u64, u64)>>);
+
+        impl ResponseObserver for Recorder {
+            fn on_progress(&self, received: u64, total: u64) {
+                self.0.lock().push((received, total));
+            }
+        }
+
+        let mut io = Cursor::new(Vec::new());
+        block_on(write(&mut io, &vec![0; 3 * PART_LEN], RESPONSE_LEN_MAX)).unwrap();
+        io.set_position(0);
+        let recorder = Recorder::default();
+        block_on(read(&mut io, RESPONSE_LEN_MAX, None, Some(&recorder))).unwrap();
+        let part = PART_LEN as u64;
+        assert_eq!(*recorder.0.lock(), [(part, 3 * part), (2 * part, 3 * part)]);
     }
 
     #[test]
@@ -178,12 +220,12 @@ mod tests {
             let mut io = Cursor::new(Vec::new());
             block_on(write(&mut io, &body, REQUEST_LEN_MAX)).unwrap();
             let mut io = Cursor::new(io.into_inner());
-            prop_assert_eq!(block_on(read(&mut io, REQUEST_LEN_MAX, None)).unwrap(), body);
+            prop_assert_eq!(block_on(read(&mut io, REQUEST_LEN_MAX, None, None)).unwrap(), body);
         }
 
         #[test]
         fn any_bytes_are_read_or_refused(bytes: Vec<u8>) {
-            let _ = block_on(read(&mut Cursor::new(bytes), REQUEST_LEN_MAX, None));
+            let _ = block_on(read(&mut Cursor::new(bytes), REQUEST_LEN_MAX, None, None));
         }
     }
 }

@@ -17,7 +17,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::timeout;
 
 use crate::bulk::{BulkStream, OpenStreamError};
-use crate::control::{REQUEST_DEADLINE, REQUEST_LEN_MAX};
+use crate::control::{REQUEST_DEADLINE, REQUEST_LEN_MAX, ResponseObserver};
 use crate::dialer::{ON_DEMAND_INTERVAL, ON_DEMAND_TIMEOUT};
 use crate::identity::Identity;
 use crate::ids::NodeId;
@@ -133,6 +133,17 @@ impl NetworkHandle {
         slot: SlotWaitPolicy,
         bytes: Bytes,
     ) -> Result<Bytes, RequestError> {
+        self.request_with_observer(node, slot, bytes, None).await
+    }
+
+    /// Like [`Self::request`], and reports the response's progress. A repeated request reports it from the start again.
+    pub async fn request_with_observer(
+        &self,
+        node: NodeId,
+        slot: SlotWaitPolicy,
+        bytes: Bytes,
+        observer: Option<Arc<dyn ResponseObserver>>,
+    ) -> Result<Bytes, RequestError> {
         if bytes.len() > REQUEST_LEN_MAX {
             return Err(RequestError::Length(bytes.len()));
         }
@@ -146,6 +157,7 @@ impl NetworkHandle {
                 NetworkCommand::Request(OutboundControlRequest {
                     node,
                     body: bytes,
+                    observer,
                     _turn: turn,
                     reply,
                 })

@@ -54,6 +54,7 @@ mod bases; // Finds an older version of a path, so that only differences are sen
 mod link; // Sends requests to one member, and decides how long to wait.
 mod lookups; // Requests narinfos in batches.
 mod member; // Keeps one member's filters.
+mod progress; // Counts the bytes of a piece while it arrives.
 mod retry; // Repeats a request while the member says to retry later.
 mod transfer; // Fetches one NAR from several members, in pieces of 512 KiB.
 mod unhashed; // Tracks the members that have sent pieces without hashing the NAR first.

@@ -10,6 +10,7 @@ use libp2p::Multiaddr;
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use crate::bulk::{BulkStream, OpenStreamError};
+use crate::control::ResponseObserver;
 use crate::ids::NodeId;
 use crate::member_list::MemberList;
 use crate::network::error::{DialError, GossipPublishError, RequestError};
@@ -47,6 +48,7 @@ pub(crate) enum NetworkCommand {
 pub(crate) struct OutboundControlRequest {
     pub(crate) node: NodeId,
     pub(crate) body: Bytes,
+    pub(crate) observer: Option<Arc<dyn ResponseObserver>>,
     pub(crate) _turn: OwnedSemaphorePermit,
     pub(crate) reply: ReplySender<Bytes, RequestError>,
 }

@@ -8,9 +8,11 @@
 //! [`SendPolicy`](super::request::SendPolicy) says. It then waits for as long as the link makes progress. Callers never
 //! add a retry, and add a timeout only if a client is waiting.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use attic_p2p::control::REQUEST_DEADLINE;
+use attic_p2p::control::ResponseObserver;
 use attic_p2p::ids::NodeId;
 use attic_p2p::network::RequestError;
 use attic_store::Backoff;
@@ -40,6 +42,16 @@ impl ClusterContext {
         node: NodeId,
         request: R,
     ) -> Result<R::Response, CallError> {
+        self.call_with_observer(node, request, None).await
+    }
+
+    /// Like `call`, and tells `observer` of the response's progress.
+    pub(crate) async fn call_with_observer<R: PeerRequest>(
+        &self,
+        node: NodeId,
+        request: R,
+        observer: Option<Arc<dyn ResponseObserver>>,
+    ) -> Result<R::Response, CallError> {
         let policy = request.send_policy();
         let query = request.into_query().encode();
         if policy.dials && !self.is_open(&node) {
@@ -48,7 +60,13 @@ impl ClusterContext {
         let mut failures = 0;
         let bytes = loop {
             let sent_at = Instant::now();
-            let error = match self.network.request(node, policy.slot, query.clone()).await {
+            let response = self.network.request_with_observer(
+                node,
+                policy.slot,
+                query.clone(),
+                observer.clone(),
+            );
+            let error = match response.await {
                 Ok(bytes) => break bytes,
                 Err(error) => error,
             };

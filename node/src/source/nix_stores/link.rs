@@ -9,7 +9,7 @@ use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use attic_p2p::control::REQUEST_DEADLINE;
+use attic_p2p::control::{REQUEST_DEADLINE, ResponseObserver};
 use attic_p2p::fetch::SourceTier;
 use attic_p2p::ids::NodeId;
 use attic_p2p::link::PeerLink;
@@ -21,6 +21,7 @@ use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::nix_store_query::{NixStoreQuery, NixStoreReply};
 use crate::exchange::{BanCause, ChunkExchange};
 use crate::nix_store::archive::PIECE_LEN;
+use crate::source::nix_stores::progress::PieceProgress;
 use crate::source::nix_stores::retry::{self, RequestPostponed};
 use crate::source::nix_stores::window::{PIECES_MAX, PiecePermit, PieceWindow, QueuedPiece};
 use crate::sys::task::spawn;
@@ -146,7 +147,9 @@ impl MemberStoreLink {
     /// Sends a query. If the future is dropped, the request continues, so a late reply still counts as a sign of life.
     pub(super) async fn send(self: &Arc<Self>, query: NixStoreQuery) -> Option<NixStoreReply> {
         let link = Arc::clone(self);
-        spawn(async move { link.request(query).await }).await.ok()?
+        spawn(async move { link.request(query, None).await })
+            .await
+            .ok()?
     }
 
     /// Sends a query like `send`, and repeats it for up to `wait_max` while the member replies `RetryLater`.
@@ -169,8 +172,9 @@ impl MemberStoreLink {
         self: &Arc<Self>,
         query: NixStoreQuery,
         permit: PiecePermit,
+        progress: Arc<PieceProgress>,
     ) -> Option<NixStoreReply> {
-        let task = spawn(Arc::clone(self).request_piece(query, permit));
+        let task = spawn(Arc::clone(self).request_piece(query, permit, progress));
         task.await.ok()?
     }
 
@@ -178,10 +182,14 @@ impl MemberStoreLink {
         self: Arc<Self>,
         query: NixStoreQuery,
         permit: PiecePermit,
+        progress: Arc<PieceProgress>,
     ) -> Option<NixStoreReply> {
         let requested_at = Instant::now().into_std();
-        let reply = self.request_counting_late(query).await?;
+        let reply = self
+            .request_counting_late(query, Arc::clone(&progress))
+            .await?;
         if let Some(bytes) = reply.frame() {
+            progress.complete(bytes.len() as u64);
             let sample = TransferSample {
                 len: bytes.len() as u64,
                 is_delta: matches!(
@@ -197,8 +205,12 @@ impl MemberStoreLink {
         Some(reply)
     }
 
-    async fn request_counting_late(&self, query: NixStoreQuery) -> Option<NixStoreReply> {
-        let mut request = pin!(self.request(query));
+    async fn request_counting_late(
+        &self,
+        query: NixStoreQuery,
+        progress: Arc<PieceProgress>,
+    ) -> Option<NixStoreReply> {
+        let mut request = pin!(self.request(query, Some(progress)));
         if let Ok(reply) = timeout(LATE_AFTER, &mut request).await {
             return reply;
         }
@@ -208,10 +220,15 @@ impl MemberStoreLink {
         reply
     }
 
-    async fn request(&self, query: NixStoreQuery) -> Option<NixStoreReply> {
+    async fn request(
+        &self,
+        query: NixStoreQuery,
+        observer: Option<Arc<dyn ResponseObserver>>,
+    ) -> Option<NixStoreReply> {
         // Until the reply is marked as arrived, the member owes one, and so can become silent.
         let expected = self.link.expect_reply();
-        let reply = self.context.call(self.node, query).await.ok();
+        let call = self.context.call_with_observer(self.node, query, observer);
+        let reply = call.await.ok();
         if reply.is_some() {
             expected.mark_arrived();
         }

@@ -9,7 +9,6 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use attic_p2p::ids::{CacheId, NodeId};
@@ -37,6 +36,7 @@ use crate::nix_store::checks::CheckLevel;
 use crate::source::deltas::DeltaDecoder;
 use crate::source::nix_stores::bases::DeltaBaseFinder;
 use crate::source::nix_stores::member::MemberStore;
+use crate::source::nix_stores::progress::PieceProgress;
 use crate::source::nix_stores::retry::{self, RequestPostponed};
 use crate::source::nix_stores::unhashed::UnverifiedPieceSenders;
 use crate::source::nix_stores::window::{DownloadPriority, PiecePermit, QueuedPiece};
@@ -365,13 +365,8 @@ impl PieceFetcher {
             check,
             takes_any_region: true,
         };
-        let mut reply = peer.link.fetch_piece(query, permit).await;
-        if let Some(frame) = reply.as_ref().and_then(NixStoreReply::frame) {
-            let wire_bytes = &self.download.wire_bytes;
-            let nar_bytes = &self.download.nar_bytes;
-            wire_bytes.fetch_add(frame.len() as u64, Ordering::Relaxed);
-            nar_bytes.fetch_add(range.end - range.start, Ordering::Relaxed);
-        }
+        let progress = PieceProgress::new(&self.download, range.end - range.start);
+        let mut reply = peer.link.fetch_piece(query, permit, progress).await;
         let is_unhashed = match reply {
             Some(NixStoreReply::Unhashed(_)) => true,
             // A delta does not say how its sender has checked the path.

@@ -104,8 +104,8 @@ pub(super) struct SpeedMeter {
     window: ProgressTotals,
     /// The totals of all windows since the last speed test.
     total: ProgressTotals,
-    /// The length of a window between speed tests: that of the last test, times `queue_len`. Members deliver in parts
-    /// of 512 KiB, and a shorter window would mistake the pause between two for a stall.
+    /// The length of a window between speed tests: that of the last test, times `queue_len`. A member serves the queue's
+    /// nodes in turns, and a shorter window would mistake the pause between two for a stall.
     window_len: Option<Duration>,
     /// How long the side that does not lead has taken to its first byte in this speed test.
     warm_up: Duration,
@@ -341,7 +341,7 @@ const FIRST_TEST_DELAY_WITH_DELTAS: Duration = Duration::from_secs(3);
 const DELTA_YIELD: u64 = 24;
 /// Members with this many NAR bytes per second need no speed test, because xz decodes no faster.
 const RATE_AMPLE: f64 = 100e6;
-/// One side must deliver this many bytes in a speed test: four parts of 512 KiB, since only complete ones count.
+/// One side must deliver this many bytes in a speed test, because parts of a NAR differ in how well they compress.
 const SPEED_TEST_LEN: u64 = 2 << 20;
 const SPEED_TEST_TIME_MIN: Duration = Duration::from_millis(300);
 const WARM_UP_MAX: Duration = Duration::from_secs(1);

@@ -40,6 +40,7 @@ impl SwarmTask<'_> {
             let message = control::ControlRequest {
                 body: request.body.clone(),
                 link: Some(self.state.links.link_to(request.node)),
+                observer: request.observer.clone(),
             };
             let control = &mut self.swarm.behaviour_mut().control;
             let id = control.send_request(&peer.id, message);
