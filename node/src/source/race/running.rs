@@ -193,16 +193,16 @@ impl RaceTask {
             return false;
         };
         at <= Instant::now()
-            && (side == RaceSide::PublicCache || !self.sources.are_members_silent())
+            && (side == RaceSide::PublicCache || !self.sources.are_members_unresponsive())
     }
 
     /// Returns whether a side has failed or is silent. A speed test ignores such time, or the side would seem slow.
     fn is_absent(&self, side: RaceSide, attempts: &AttemptHistory) -> bool {
         let active_at = attempts.active_at;
-        let is_quiet = active_at.is_some_and(|at| at.elapsed() >= SILENT_AFTER);
-        // A member's bytes count only in complete pieces of 512 KiB, so a slow one is quiet although it is sending.
-        let is_silent =
-            is_quiet && (side == RaceSide::PublicCache || self.sources.are_members_silent());
+        let is_silent = match side {
+            RaceSide::Members => self.sources.are_members_silent(),
+            RaceSide::PublicCache => active_at.is_some_and(|at| at.elapsed() >= SILENT_AFTER),
+        };
         attempts.failure.is_some() || is_silent
     }
 

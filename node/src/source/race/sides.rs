@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use attic_p2p::link::PeerLink;
 use attic_store::{NarHash, StorePathHash};
 use futures::StreamExt;
 use parking_lot::Mutex;
@@ -55,11 +56,21 @@ impl RaceSources {
         !should_fetch(RaceSide::Members, &self.choice_inputs())
     }
 
-    /// Returns whether no holder is connected, or none has replied for [`SILENT_AFTER`]. The bucket is never silent.
+    /// Returns whether no holder has sent anything for [`SILENT_AFTER`], of this NAR or of any other.
     pub(super) fn are_members_silent(&self) -> bool {
+        self.are_all_holder_links(|link| link.silence() >= SILENT_AFTER)
+    }
+
+    /// Returns whether each holder has owed a reply for [`SILENT_AFTER`], so that another request would be in vain.
+    pub(super) fn are_members_unresponsive(&self) -> bool {
+        self.are_all_holder_links(|link| link.is_silent(SILENT_AFTER))
+    }
+
+    /// This is true if no holder is connected, and false for the bucket, which depends on no link to a holder.
+    fn are_all_holder_links(&self, condition: impl Fn(PeerLink) -> bool) -> bool {
         let network = &self.finder.context.network;
         let mut holders = self.members.members().into_iter();
-        !self.is_in_bucket && holders.all(|holder| network.link(holder).is_silent(SILENT_AFTER))
+        !self.is_in_bucket && holders.all(|holder| condition(network.link(holder)))
     }
 
     pub(super) fn measure(&self, sample: &ProgressSample) {

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::path::PathBuf;
+use std::thread;
 
 use attic_node_core::api::diagnosis::{PathDiagnosis, ServedPath};
 use tempfile::TempDir;
@@ -48,9 +49,14 @@ impl PublicCacheFixture {
         fs::write(dir.path().join("nix-cache-info"), info).unwrap();
         let ip = network.address(public);
         let key = NixKeyPair::generate(&format!("{ip}-1"));
+        let marker = dir.path().join(OUTAGE_MARKER);
+        let outage = format!(
+            "open_file_cache off; if (-f {}) {{ return 503; }}",
+            marker.display()
+        );
         let server = network
             .netns(public)
-            .enter(|| NginxServer::serve_at(ip, dir.path()));
+            .enter(|| NginxServer::start(ip, dir.path(), None, &outage));
         let env = [("NIX_CONF_DIR", dir.path().to_str().unwrap())];
         let tables = tables(&server.url(), &key.public);
         let mut laptop = SharingMember::start(&network, home, &key, &tables, &env);
@@ -249,6 +255,43 @@ fn a_range_goes_on_from_the_other_side_when_one_is_cut_off() {
 }
 
 #[test]
+fn a_public_cache_that_fails_at_first_takes_over_once_it_recovers() {
+    let world = PublicCacheFixture::new();
+    let path = world.shared_package("tool-1.0", LARGE);
+    world.slow_down(world.colleague_host);
+    let marker = world.dir.path().join(OUTAGE_MARKER);
+    fs::write(&marker, "").unwrap();
+    thread::scope(|scope| {
+        scope.spawn(|| world.laptop.nix.realise(&[&path]).succeeds());
+        until("the public cache to fail", || {
+            world.laptop.node.log().contains("upstream is paused")
+        });
+        fs::remove_file(&marker).unwrap();
+    });
+    assert!(world.sent_by(world.colleague_host) < LARGE / 2);
+}
+
+#[test]
+fn a_faster_colleague_delivers_again_after_an_outage() {
+    let world = PublicCacheFixture::new();
+    let path = world.pushed_package("tool-1.0", 3 * LARGE);
+    world.network.limit(world.colleague_host, Some(10_000_000));
+    world.network.limit(world.server_host, Some(1_000_000));
+    let mut client = world.laptop.node.connect();
+    client.begin(&world.nar_request(&path)).unwrap();
+    assert_eq!(client.read_response(true).unwrap().status, 200);
+    world.network.cut(world.colleague_host);
+    // These bytes would be enough to end a speed test in favour of the public cache.
+    until("the public cache to deliver", || {
+        world.sent_by(world.server_host) > 3 << 20
+    });
+    world.network.heal(world.colleague_host);
+    let nar = fs::read(world.public_nar(&path)).unwrap();
+    assert!(client.read_body(nar.len()).unwrap() == nar);
+    assert!(world.sent_by(world.server_host) < 2 * LARGE);
+}
+
+#[test]
 fn the_colleague_delivers_what_the_public_cache_fails_with_and_doctor_says_why() {
     let world = PublicCacheFixture::new();
     let [wrong, lost, down, remembered, last] = [1, 2, 3, 4, 5]
@@ -328,5 +371,7 @@ fn the_public_cache_is_no_source_without_its_signature_or_if_it_is_turned_off() 
     assert!(sentence.contains("is not tried, because `pull-through.public-caches` is false"));
 }
 
+/// The public cache replies with errors while it has a file of this name.
+const OUTAGE_MARKER: &str = "outage";
 const SMALL: usize = 32 << 10;
 const LARGE: usize = 12 << 20;
