@@ -33,10 +33,15 @@ pub struct LinkSpeed {
     /// The time that deltas have taken since the last plain frame.
     delta_time: Duration,
     last_reply_at: Option<Instant>,
+    /// The plain bytes since the last pause of [`BURST_PAUSE`].
+    burst_bytes: u64,
 }
 
 impl LinkSpeed {
     pub(crate) fn record(&mut self, sample: TransferSample, now: Instant) {
+        if !self.has_replied_within(BURST_PAUSE, now) {
+            self.burst_bytes = 0;
+        }
         // Count only the time after the round trip and after the previous reply. The rest says nothing about the rate.
         let due_at = sample.requested_at + self.round_trip.max(FAR_ROUND_TRIP);
         let previous = self.last_reply_at.replace(now).unwrap_or(due_at);
@@ -45,6 +50,7 @@ impl LinkSpeed {
             self.delta_time += waited;
         } else {
             self.delta_time = Duration::ZERO;
+            self.burst_bytes += sample.len;
             self.plain.add(sample.len, waited);
         }
     }
@@ -70,9 +76,11 @@ impl LinkSpeed {
         self.round_trip + Duration::from_micros(len.saturating_mul(1_000_000) / rate)
     }
 
-    /// Whether the rate is measured, and is at least 120 Mbit/s.
-    pub fn is_fast(&self) -> bool {
-        self.rate().is_some_and(|rate| rate >= FAST_RATE)
+    /// Whether data is arriving at 120 Mbit/s or more right now. The rate of an earlier transfer does not count.
+    pub fn is_delivering_fast(&self, now: Instant) -> bool {
+        self.has_replied_within(BURST_PAUSE, now)
+            && self.burst_bytes >= WINDOW_LEN
+            && self.plain.rate() >= FAST_RATE
     }
 
     /// Whether the rate is below 120 Mbit/s. Until it is measured, a far or wireless link is slow.
@@ -150,6 +158,8 @@ impl Throughput {
 const FAST_RATE: u64 = 15_000_000;
 /// How long after the last reply a measured rate still counts.
 const SLOW_FOR: Duration = Duration::from_secs(10 * 60);
+/// Replies that are further apart belong to different transfers.
+const BURST_PAUSE: Duration = Duration::from_millis(500);
 /// The link is measured again once deltas have taken this many times as long as a measurement would.
 const DELTA_TIME_FACTOR: u32 = 30;
 /// The rate is averaged over about this many bytes.
@@ -247,6 +257,21 @@ mod tests {
         assert!(!line.is_slow());
         line.receive(4, 40, false);
         assert!(line.is_slow());
+    }
+
+    #[test]
+    fn only_the_running_transfer_shows_that_a_link_delivers_fast() {
+        let mut line = SimulatedLink::new(Duration::ZERO);
+        line.receive(8, 1000, false);
+        assert!(line.speed.is_delivering_fast(line.now));
+        line.now += BURST_PAUSE;
+        assert!(!line.speed.is_delivering_fast(line.now));
+        line.receive(1, 1000, true);
+        assert!(!line.speed.is_delivering_fast(line.now));
+        line.receive(1, 1000, false);
+        assert!(line.speed.is_delivering_fast(line.now));
+        line.receive(1, 10, false);
+        assert!(!line.speed.is_delivering_fast(line.now));
     }
 
     #[test]

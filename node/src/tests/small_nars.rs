@@ -1,9 +1,11 @@
 //! Tests small NARs, which are transferred complete in reply to a single request.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use attic_p2p::link_speed::TransferSample;
 use futures::future::{join, join_all};
+use tokio::time::interval;
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::exchange::BanCause;
 use crate::tests::world::{ServingMode, TestPeer, noise, until};
@@ -32,7 +34,7 @@ async fn on_a_fast_link_a_nar_of_almost_4_mib_needs_no_other_request() {
     let serving = vec![ServingMode::By(adversaries::send_only_small_nars)];
     let contents = noise("medium", 4_000_000);
     let (client, holders, announced) = client_and_holders(&contents, serving).await;
-    record_fast_link(&client, &holders[0]);
+    let _transfer = simulate_fast_transfer(&client, &holders[0]);
     assert!(client.fetch(&announced).await.unwrap() == holders[0].frames(&announced));
 }
 
@@ -46,19 +48,31 @@ async fn a_wrong_frame_after_accepted_ones_does_not_fail_the_download() {
     assert_wrong_sender_is_replaced(2_000_000).await;
 }
 
-fn record_fast_link(client: &TestPeer, holder: &TestPeer) {
-    client.network.link(holder.node).measure(TransferSample {
-        len: 1 << 30,
-        is_delta: false,
-        requested_at: Instant::now(),
-    });
+/// Has the client measure fast arrivals from the holder, until the returned handle is dropped.
+fn simulate_fast_transfer(client: &TestPeer, holder: &TestPeer) -> AbortOnDropHandle<()> {
+    let link = client.network.link(holder.node);
+    let measure = move || {
+        link.measure(TransferSample {
+            len: 1 << 30,
+            is_delta: false,
+            requested_at: Instant::now(),
+        });
+    };
+    measure();
+    AbortOnDropHandle::new(tokio::spawn(async move {
+        let mut ticks = interval(Duration::from_millis(10));
+        loop {
+            ticks.tick().await;
+            measure();
+        }
+    }))
 }
 
 async fn assert_wrong_sender_is_replaced(len: usize) {
     let contents = noise("flipped", len);
     let serving = vec![ServingMode::By(adversaries::damage_last_frame)];
     let (client, liars, announced) = client_and_holders(&contents, serving).await;
-    record_fast_link(&client, &liars[0]);
+    let _transfer = simulate_fast_transfer(&client, &liars[0]);
     let honest = TestPeer::start(9, ServingMode::Honestly).await;
     honest.import(&contents);
     client.connect(&honest).await;

@@ -60,7 +60,8 @@ impl RunningChunkTransfer {
             return false;
         };
         let is_copy = self.download.urgency() == DownloadUrgency::Copy;
-        if speed.is_fast() && tier != SourceTier::Crowded && !is_copy {
+        let is_fast = speed.is_delivering_fast(Instant::now().into_std());
+        if is_fast && tier != SourceTier::Crowded && !is_copy {
             return true;
         }
         let (_, file_size) = self.nar.file;
