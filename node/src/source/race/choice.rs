@@ -231,7 +231,11 @@ impl SpeedMeter {
         // first. It is also repeated if the leader has fallen to half the other side's rate, and at long intervals.
         let missed_speed_test =
             rates[RaceSide::PublicCache] == 0.0 && self.total.time >= MISSED_SPEED_TEST_AGAIN;
+        // Testing the members costs no Internet traffic, so that is done whenever the public cache has slowed a lot.
+        let has_public_cache_slowed =
+            leader == RaceSide::PublicCache && 4.0 * rate <= rates[leader];
         missed_speed_test
+            || has_public_cache_slowed
             || 2.0 * rate <= rates[leader.other()]
             || self.total.time >= window_len * SPEED_TESTS_APART
     }

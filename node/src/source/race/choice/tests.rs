@@ -268,6 +268,13 @@ fn the_lead_changes_with_the_rates_and_is_forgotten_after_a_pause() {
 }
 
 #[test]
+fn the_members_are_tried_again_when_the_public_cache_slows_down_to_their_old_rate() {
+    let mut fetch = SimulatedDownload::new(Near);
+    assert!(fetch.run(3, [1, 10]) > 0.9);
+    assert!(fetch.run(3, [10, 1]) < 0.2);
+}
+
+#[test]
 fn a_speed_test_stays_open_while_a_side_is_absent() {
     for (outage, after, leader) in [([1, 0], [1, 10], PublicCache), ([0, 3], [30, 3], Members)] {
         let mut fetch = SimulatedDownload {
