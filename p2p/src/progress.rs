@@ -24,6 +24,8 @@ pub struct LinkProgress {
     quota_met_at: Option<Duration>,
     bytes_since_quota: u64,
     round_trip: Duration,
+    /// Whether any ping was quick enough for a local network. A full queue makes later ones look far.
+    has_been_near: bool,
     /// When another far link last met its quota.
     line_busy_at: Option<Duration>,
     /// When a transfer, in either direction, last filled a slow line.
@@ -75,6 +77,7 @@ impl LinkProgress {
     /// Records the round trip of a ping. A ping does not count as progress.
     pub fn record_ping(&mut self, round_trip: Duration) {
         self.round_trip = round_trip;
+        self.has_been_near |= !self.is_far();
     }
 
     /// Takes another link of this node into account. Two far links may share a line, whose queue one of them fills. Two
@@ -83,7 +86,7 @@ impl LinkProgress {
         if self.is_far() && other.is_far() {
             self.line_busy_at = self.line_busy_at.max(other.quota_met_at);
         }
-        if self.is_far() == other.is_far() {
+        if self.is_far() == other.is_far() || (self.has_been_near && other.has_been_near) {
             self.congested_at = self.congested_at.max(other.congested_at);
         }
     }
@@ -183,6 +186,21 @@ mod tests {
                     link.record_reply_bytes(now, bytes);
                     link.record_transfer(now, SECOND);
                 }
+            });
+            assert_eq!(stalled, Some(second));
+        }
+    }
+
+    #[test]
+    fn a_congested_neighbour_excuses_a_silent_one_even_if_its_ping_was_queued() {
+        for (first_ping, second) in [(Duration::ZERO, 15), (SECOND, 5)] {
+            let stalled = stall(|link, now| {
+                let mut congested = LinkProgress::default();
+                congested.record_ping(first_ping);
+                congested.record_ping(SECOND);
+                congested.record_transfer(now, SECOND);
+                link.record_ping(Duration::ZERO);
+                link.account_for_other(&congested);
             });
             assert_eq!(stalled, Some(second));
         }
