@@ -104,8 +104,8 @@ pub(super) struct SpeedMeter {
     window: ProgressTotals,
     /// The totals of all windows since the last speed test.
     total: ProgressTotals,
-    /// The length of a window between speed tests: that of the last test, times `queue_len`. A member serves the queue's
-    /// nodes in turns, and a shorter window would mistake the pause between two for a stall.
+    /// The length of a window between speed tests: that of the last test, times `queue_len`. A member serves its
+    /// queue in turns, and a shorter window would mistake the pause between two for a stall.
     window_len: Option<Duration>,
     /// How long the side that does not lead has taken to its first byte in this speed test.
     warm_up: Duration,
@@ -231,7 +231,7 @@ impl SpeedMeter {
         // first. It is also repeated if the leader has fallen to half the other side's rate, and at long intervals.
         let missed_speed_test =
             rates[RaceSide::PublicCache] == 0.0 && self.total.time >= MISSED_SPEED_TEST_AGAIN;
-        // Testing the members costs no Internet traffic, so that is done whenever the public cache has slowed a lot.
+        // If the public cache has slowed a lot, the network may have changed, and the members' rate may be outdated.
         let has_public_cache_slowed =
             leader == RaceSide::PublicCache && 4.0 * rate <= rates[leader];
         missed_speed_test
