@@ -93,7 +93,12 @@ fn a_lower_size_cap_frees_a_nearly_full_disk() {
 
     node.configure("[store]\nsize-cap = \"12 MiB\"\n");
     node.start_again();
-    until("the store to shrink", || node.pack_bytes() <= 12 << 20);
+    // A deleted pack keeps its space until the collector closes it, so the files on disk do not show when to go on.
+    until("the first collection to end", || {
+        node.metric("attic_node_gc_runs_total") >= Some(1.0)
+    });
+    let left = node.pack_bytes();
+    assert!(left <= 12 << 20, "{left} bytes are left");
     node.publish(
         "main",
         &SyntheticUpload::random(&mut seed, "after", 1 << 20),
