@@ -158,12 +158,11 @@ impl TransferPeer {
     }
 
     /// Returns whether a wired holder still keeps the transfer off wireless peers. Unlike [`Self::may_deliver`], it
-    /// allows 3 s, for a congested access point. `is_silent` also finds a stall that began before this query.
+    /// allows 3 s of silence, for a congested access point. Only the last second of it must follow this query, so that
+    /// each NAR of a closure does not wait that long again.
     pub(super) fn is_alive(&self) -> bool {
-        self.have != Some(SectionAvailability::Nothing)
-            && !self.link.is_silent(DEAD_AFTER)
-            && !self.link.is_stalled(self.queried_at, DEAD_AFTER)
-            && !self.is_withholding()
+        let is_dead = self.has_stalled() && self.link.silence() >= DEAD_AFTER;
+        self.have != Some(SectionAvailability::Nothing) && !is_dead && !self.is_withholding()
     }
 
     /// Returns whether this NAR's chunks are overdue. They may be queued for long if the link delivers other NARs.
@@ -222,3 +221,35 @@ const DEAD_AFTER: Duration = Duration::from_secs(3);
 const IDLE_MAX: Duration = Duration::from_secs(RATE_SPAN.as_secs() * 2 / 3);
 /// This elapses before a download without a new chunk fails in any case.
 const QUEUED_MAX: Duration = Duration::from_secs(WAIT_MAX.as_secs() / 2);
+
+#[cfg(test)]
+mod tests {
+    use attic_p2p::link::LinkTable;
+    use tokio::sync::mpsc;
+    use tokio::time::advance;
+
+    use super::*;
+    use crate::exchange::link::ReplyRecipient;
+
+    fn queried_holder(link: &PeerLink) -> TransferPeer {
+        let (listener, _inbox) = mpsc::channel(1);
+        let id = ReplyRecipient::new(NodeId::from_bytes([1; 32]), &listener).call;
+        let query = PendingCall::from_task(id, tokio::spawn(async {}).abort_handle());
+        TransferPeer::new(SourceTier::Lan, query, link.clone())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn silence_before_a_query_shortens_the_wait_for_a_wired_holder() {
+        let link = LinkTable::default().link_to(NodeId::from_bytes([1; 32]));
+        let first = queried_holder(&link);
+        advance(STALLED_AFTER).await;
+        assert!(first.is_alive());
+        advance(DEAD_AFTER).await;
+        assert!(!first.is_alive());
+
+        let second = queried_holder(&link);
+        assert!(second.is_alive());
+        advance(STALLED_AFTER).await;
+        assert!(!second.is_alive());
+    }
+}
