@@ -40,6 +40,8 @@ struct OidcProvider {
 struct CachedKeySet {
     set: Vec<Jwk>,
     fetched_at: Option<Instant>,
+    /// This is also set by a fetch that fails or is cancelled, so that callers cannot trigger unlimited fetches.
+    attempted_at: Option<Instant>,
 }
 
 /// The identity and rights a provider's token grants.
@@ -131,21 +133,7 @@ impl OidcProvider {
     /// The key that a token names, or the only one there is.
     async fn key(&self, id: Option<&str>, client: &DownloadClient) -> Result<Jwk, OidcError> {
         let mut keys = self.keys.lock().await;
-        let since = keys.fetched_at.map(|at| at.elapsed());
-        let known = keys.find(id);
-        if let Some(key) = known
-            && since.is_some_and(|since| since < KEYS_AGE_MAX)
-        {
-            return Ok(key);
-        }
-        if since.is_none_or(|since| since > FETCH_PAUSE) {
-            // The old keys go first, so that a withdrawn key does not stay valid if the fetch fails.
-            keys.set.clear();
-            // Set even if the fetch fails, so callers cannot trigger unlimited fetches.
-            keys.fetched_at = Some(Instant::now());
-            keys.set = self.fetch_keys(client).await?;
-        }
-        Ok(keys.find(id).ok_or(TokenError::UnknownKey)?)
+        keys.find_or_fetch(id, self.fetch_keys(client)).await
     }
 
     /// Fetches the provider's discovery document, and then the key set that it links to.
@@ -172,7 +160,27 @@ impl OidcProvider {
 }
 
 impl CachedKeySet {
+    async fn find_or_fetch(
+        &mut self,
+        id: Option<&str>,
+        fetch: impl Future<Output = Result<Vec<Jwk>, OidcError>>,
+    ) -> Result<Jwk, OidcError> {
+        let is_paused = self
+            .attempted_at
+            .is_some_and(|at| at.elapsed() <= FETCH_PAUSE);
+        if self.find(id).is_none() && !is_paused {
+            self.attempted_at = Some(Instant::now());
+            self.set = fetch.await?;
+            self.fetched_at = self.attempted_at;
+        }
+        Ok(self.find(id).ok_or(TokenError::UnknownKey)?)
+    }
+
+    /// Old keys are ignored, so that a withdrawn one does not stay valid while the provider is unreachable.
     fn find(&self, id: Option<&str>) -> Option<Jwk> {
+        if self.fetched_at?.elapsed() >= KEYS_AGE_MAX {
+            return None;
+        }
         let found = match (id, &self.set[..]) {
             (None, [only]) => Some(only),
             (None, _) => None,
@@ -219,3 +227,29 @@ const KEYS_AGE_MAX: Duration = Duration::from_secs(300);
 const FETCH_PAUSE: Duration = Duration::from_secs(10);
 const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 const DOCUMENT_LEN_MAX: usize = 1 << 20;
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+    use tokio::time::advance;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_failed_fetch_neither_shortens_nor_extends_the_life_of_known_keys() {
+        let key: Jwk =
+            serde_json::from_value(json!({"kty": "oct", "k": "AA", "kid": "known"})).unwrap();
+        let outage = async || Err(OidcError::InvalidDocument);
+        let mut keys = CachedKeySet::default();
+        let fetched = keys.find_or_fetch(Some("known"), async { Ok(vec![key]) });
+        fetched.await.unwrap();
+
+        advance(KEYS_AGE_MAX - FETCH_PAUSE).await;
+        let unknown = keys.find_or_fetch(Some("unknown"), outage()).await;
+        assert!(matches!(unknown, Err(OidcError::InvalidDocument)));
+        assert!(keys.find_or_fetch(Some("known"), outage()).await.is_ok());
+
+        advance(FETCH_PAUSE).await;
+        assert!(keys.find_or_fetch(Some("known"), outage()).await.is_err());
+    }
+}
