@@ -60,6 +60,10 @@ impl ChunkSource {
         !self.demoted && self.tier != SourceTier::Wireless
     }
 
+    fn is_in_crowd(&self, crowd_tier: SourceTier) -> bool {
+        self.is_usable() && !self.is_complete && self.tier <= crowd_tier
+    }
+
     /// Whether the source has open requests and has sent no chunk for `time`.
     pub(super) fn is_silent(&self, now: Duration, time: Duration) -> bool {
         self.in_flight > 0 && now >= self.active_at + time
@@ -120,9 +124,8 @@ impl SourceTable {
             return;
         };
         if source.have.insert(section) && source.is_usable() {
-            let is_in_crowd = !source.is_complete && source.tier <= crowd_tier;
             self.source_counts[section as usize] += 1;
-            self.fetching_counts[section as usize] += u16::from(is_in_crowd);
+            self.fetching_counts[section as usize] += u16::from(source.is_in_crowd(crowd_tier));
         }
         if source.have.is_full() && !source.is_complete {
             // The source has finished fetching, so it leaves the crowd.
@@ -267,15 +270,15 @@ impl SourceTable {
     /// The fetching sources with which this node divides the work.
     fn crowd(&self) -> impl Iterator<Item = &ChunkSource> {
         let tier = self.crowd_tier();
-        usable(&self.map).filter(move |source| !source.is_complete && source.tier <= tier)
+        let sources = self.map.values();
+        sources.filter(move |source| source.is_in_crowd(tier))
     }
 
     /// The farthest tier in the crowd: that of the nearest complete source, or `Lan` if neighbours share a line to it.
     fn crowd_tier(&self) -> SourceTier {
         let nearest = self.nearest_complete().unwrap_or(SourceTier::Origin);
-        if nearest.is_far()
-            && usable(&self.map).any(|source| !source.is_complete && source.tier == SourceTier::Lan)
-        {
+        let mut sources = self.map.values();
+        if nearest.is_far() && sources.any(|source| source.is_in_crowd(SourceTier::Lan)) {
             return SourceTier::Lan;
         }
         nearest
@@ -299,7 +302,7 @@ impl SourceTable {
         self.fetching_counts.fill(0);
         let crowd_tier = self.crowd_tier();
         for source in usable(&self.map) {
-            let fetching = u16::from(!source.is_complete && source.tier <= crowd_tier);
+            let fetching = u16::from(source.is_in_crowd(crowd_tier));
             for section in source.have.iter() {
                 self.source_counts[section as usize] += 1;
                 self.fetching_counts[section as usize] += fetching;

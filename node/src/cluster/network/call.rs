@@ -11,8 +11,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_p2p::control::REQUEST_DEADLINE;
-use attic_p2p::control::ResponseObserver;
+use attic_p2p::control::{REQUEST_DEADLINE, ResponseObserver};
 use attic_p2p::ids::NodeId;
 use attic_p2p::network::RequestError;
 use attic_store::Backoff;

@@ -193,13 +193,9 @@ impl PathPlanner {
                 }
             }
         }
-        match self.announce(&cache, &mut remaining) {
-            // `OutOfTouch` means that the other members are offline, which is not a failure of this node.
-            Ok(()) | Err(LogChangeError::OutOfTouch) => {}
-            Err(error) => {
-                paths.extend(paths_to_announce(&remaining));
-                last_error = Some(error);
-            }
+        if let Err(error) = self.announce(&cache, &mut remaining) {
+            paths.extend(paths_to_announce(&remaining));
+            last_error = Some(error);
         }
         let failure = last_error.map(|error| PlanFailure { paths, error });
         (remaining, failure)
