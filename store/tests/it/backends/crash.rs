@@ -71,7 +71,7 @@ fn check_disk_image(fixture: &StoreFixture, acknowledged: &std::sync::Mutex<Vec<
     let image = tempfile::tempdir().expect("temporary folder");
     // Read the acknowledged NARs first, so the listing includes their packs.
     let promised = acknowledged.lock().expect("lock").clone();
-    let before = fixture.packs();
+    let before = stable_pack_listing(fixture);
     for pack in &before {
         let target = image
             .path()
@@ -89,5 +89,16 @@ fn check_disk_image(fixture: &StoreFixture, acknowledged: &std::sync::Mutex<Vec<
     let store = Store::open(image.path(), StoreOptions::default()).expect("recovers");
     for hash in promised.iter().filter(|hash| still.contains(hash)) {
         assert_eq!(hash_of(&read_nar(&store, hash)), *hash);
+    }
+}
+
+/// Lists the packs until two listings agree. A single one can miss both a pack that is collected
+/// meanwhile and the new pack that has its records.
+fn stable_pack_listing(fixture: &StoreFixture) -> Vec<PathBuf> {
+    loop {
+        let packs = fixture.packs();
+        if packs == fixture.packs() {
+            return packs;
+        }
     }
 }
