@@ -18,6 +18,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use attic_p2p::ids::{ClusterId, ManifestId, NodeId};
 use attic_p2p::journal::{ENTRY_LEN_MAX, JournalEntry};
+use attic_p2p::link::Reachability;
 use attic_p2p::signed::Signed;
 use attic_store::bucket::pack::{BucketLocation, BuiltPack, PackContents, is_manifest};
 use attic_store::bucket::{Bucket, BucketError, BucketIndex, for_each_object};
@@ -81,6 +82,8 @@ pub(crate) struct SharedBucket {
     pub(crate) refresh_due: Notify,
     /// Makes that worker skip its usual pause, because a lookup is waiting.
     pub(crate) index_missed: Notify,
+    /// Set in a CI job until it needs the index, which takes a request for each pack to build.
+    is_index_deferred: AtomicBool,
     /// Recent index misses and when each first occurred.
     misses: Mutex<ExpiringMap<ManifestId, Instant>>,
     /// NARs with missing or damaged chunks, and one affected chunk of each.
@@ -130,6 +133,7 @@ impl SharedBucket {
             packs_indexed: AtomicU64::new(0),
             refresh_due: Notify::new(),
             index_missed: Notify::new(),
+            is_index_deferred: AtomicBool::new(false),
             misses: Mutex::new(expiring_map(MISS_TTL, MISSES_MAX)),
             incomplete: Mutex::new(expiring_map(INCOMPLETE_TTL, MISSES_MAX)),
             refreshed: watch::Sender::new(None),
@@ -189,6 +193,34 @@ impl SharedBucket {
         let health = self.remote.health();
         let open_until = health.breaker_open_until;
         !health.reads_fail && open_until.is_none_or(|until| until <= SystemTime::now())
+    }
+
+    pub(crate) fn reachability(&self) -> Reachability {
+        if self.is_reachable() {
+            Reachability::Reachable
+        } else {
+            Reachability::after(self.outage.duration())
+        }
+    }
+
+    /// Whether all packs have been listed since startup. Until then, a miss in the index proves nothing.
+    pub(crate) fn is_indexed(&self) -> bool {
+        self.refreshed.borrow().is_some()
+    }
+
+    /// Keeps the index from being built until [`SharedBucket::request_index`] is called.
+    pub(crate) fn defer_index(&self) {
+        self.is_index_deferred.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_index_deferred(&self) -> bool {
+        self.is_index_deferred.load(Ordering::Relaxed)
+    }
+
+    /// Has the index built or refreshed, which also finds out whether the bucket responds.
+    pub(crate) fn request_index(&self) {
+        self.is_index_deferred.store(false, Ordering::Relaxed);
+        self.refresh_due.notify_one();
     }
 
     /// Locates a copy of the chunk or manifest with the id `key` that is not known to be damaged. Blocks on the disk.

@@ -13,6 +13,7 @@
 //! A *pass-through* skips the spool and the third step: its blocks stay in memory until its only reader has taken them.
 //! It is slower, and serves NARs for which there is no disk space, and large NARs from members that have no `keep_as`.
 
+use std::convert::Infallible;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -26,6 +27,7 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::cluster::network::reachability::PROBE_AFTER;
 use crate::download::active::{Download, PassThroughWindow};
 use crate::download::block::SharedBlockStorage;
 use crate::download::error::DownloadError;
@@ -316,6 +318,7 @@ impl DownloadTask {
         let Self(downloads, download) = &self;
         let outcome = tokio::select! {
             outcome = transfer_and_verify(download, &source) => outcome,
+            never = self.probe_while_idle(&*source) => match never {},
             () = self.until_abandoned() => Err(DownloadError::Cancelled),
             () = downloads.stop.cancelled() => Err(DownloadError::Cancelled),
         };
@@ -343,6 +346,17 @@ impl DownloadTask {
                 }
                 // The chunks that did arrive are stored, so that the next attempt need not fetch them.
                 downloads.store_queue.salvage(download).await;
+            }
+        }
+    }
+
+    async fn probe_while_idle(&self, source: &dyn RemoteNar) -> Infallible {
+        let Self(_, download) = self;
+        loop {
+            let received = download.wire_bytes.load(Ordering::Relaxed);
+            sleep(PROBE_AFTER).await;
+            if download.wire_bytes.load(Ordering::Relaxed) == received {
+                source.probe();
             }
         }
     }

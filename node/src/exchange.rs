@@ -1,11 +1,11 @@
 //! Manages the streams on which this node requests chunks of NARs from other nodes, one stream for each peer.
 //!
-//! Streams open on demand and close when idle. Failures to open one back off exponentially. All downloads share one
-//! [`PeerTable`] of the peers' speeds and bans. The callers of this module decide who may read which NAR.
+//! Streams open on demand and close when idle. All downloads share one [`PeerTable`] of
+//! the peers' speeds and bans. The callers of this module decide who may read which NAR.
 //!
 //! [`link`] runs one stream, whose frames [`stream`] reads and writes, and [`announced`] names the requested NAR. For
 //! the serving side, [`uploads`] applies a [`rate_limit`], [`traffic`] counts the bytes in both directions, and
-//! [`speed_test_queue`] lets the neighbours that fetch from this node take turns at measuring their internet line.
+//! [`speed_test_queue`] counts the neighbours that fetch from this node.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,7 +17,6 @@ use attic_p2p::link::LinkTable;
 use attic_p2p::link_speed::LinkSpeed;
 use attic_p2p::network::NetworkHandle;
 use attic_p2p::peer_stats::PeerTable;
-use attic_store::Backoff;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
@@ -55,19 +54,11 @@ struct ExchangeState {
     test_queue: SpeedTestQueue,
     /// The time at which the peer table last observed the progress of the links.
     observed_at: Mutex<Duration>,
-    streams: Mutex<BTreeMap<NodeId, PeerLinkState>>,
+    streams: Mutex<BTreeMap<NodeId, Arc<RequestLink>>>,
     bans: [AtomicU64; BanCause::ALL.len()],
     tasks: Mutex<TaskSet>,
     uploads: UploadRateLimiter,
     is_wireless: Box<dyn Fn(NodeId) -> bool + Send + Sync>,
-}
-
-/// The stream to a peer, or the pause before the next attempt to open one.
-#[derive(Default)]
-struct PeerLinkState {
-    link: Option<Arc<RequestLink>>,
-    failures: u32,
-    retry_at: Option<Instant>,
 }
 
 /// The reason for a ban, for metrics.
@@ -138,7 +129,7 @@ impl ChunkExchange {
     }
 
     /// Sends a request without blocking. The replies go to `to`, and the last one may report a closed stream.
-    /// Returns `None` during a ban or a backoff, and after the shutdown.
+    /// Returns `None` during a ban, and after the shutdown.
     pub(crate) fn send(
         &self,
         node: NodeId,
@@ -148,7 +139,7 @@ impl ChunkExchange {
         if self.0.link_context.memory.is_closed() || self.is_banned(&node) {
             return None;
         }
-        self.open_link(node)?.request(request, to)
+        self.open_link(node).request(request, to)
     }
 
     pub(crate) fn is_banned(&self, node: &NodeId) -> bool {
@@ -185,9 +176,7 @@ impl ChunkExchange {
     pub(crate) fn enforce_ban(&self, node: NodeId, time: Duration, cause: BanCause, why: &str) {
         tracing::warn!(peer = %node, ?time, why, "peer banned");
         self.0.bans[cause as usize].fetch_add(1, Ordering::Relaxed);
-        if let Some(peer) = self.0.streams.lock().get(&node)
-            && let Some(link) = &peer.link
-        {
+        if let Some(link) = self.0.streams.lock().get(&node) {
             link.close();
         }
         let network = self.0.link_context.network.clone();
@@ -236,33 +225,26 @@ impl ChunkExchange {
         self.0.streams.lock().clear();
     }
 
-    fn open_link(&self, node: NodeId) -> Option<Arc<RequestLink>> {
+    fn open_link(&self, node: NodeId) -> Arc<RequestLink> {
         let mut streams = self.0.streams.lock();
-        if streams.len() >= PEERS_MAX {
-            streams.retain(|_, peer| peer.link.is_some() || peer.is_backing_off());
+        if let Some(open) = streams.get(&node).filter(|link| !link.is_closed()) {
+            return Arc::clone(open);
         }
-        let peer = streams.entry(node).or_default();
-        let open = peer.link.clone().filter(|link| !link.is_closed());
-        if open.is_some() || peer.is_backing_off() {
-            return open;
+        if streams.len() >= PEERS_MAX {
+            streams.retain(|_, link| !link.is_closed());
         }
         let (link, queue) = RequestLink::new(node, Arc::clone(&self.0.link_context));
-        peer.link = Some(Arc::clone(&link));
+        streams.insert(node, Arc::clone(&link));
         drop(streams);
         let running = Arc::clone(&link);
         let inner = Arc::downgrade(&self.0);
         self.spawn(async move {
             let outcome = running.run(queue).await;
             if let Some(exchange) = inner.upgrade().map(Self) {
-                if let Some(peer) = exchange.0.streams.lock().get_mut(&node) {
-                    // A newer link may have replaced this one already, and must then stay in the slot.
-                    peer.link.take_if(|link| Arc::ptr_eq(link, &running));
-                    peer.back_off(&outcome);
-                }
                 exchange.on_stream_ended(node, outcome);
             }
         });
-        Some(link)
+        link
     }
 
     /// Bans the peer if it violated the protocol on a stream, in either direction.
@@ -280,27 +262,6 @@ impl ChunkExchange {
     }
 }
 
-impl PeerLinkState {
-    /// Updates the backoff after a link ends. Only a failed open or a stuck stream backs off.
-    fn back_off(&mut self, outcome: &Result<(), LinkError>) {
-        (self.failures, self.retry_at) = match outcome {
-            Err(LinkError::Open(_) | LinkError::Stalled(_) | LinkError::Stuck) => {
-                let time = BACKOFF.pause(self.failures);
-                (self.failures.saturating_add(1), Some(Instant::now() + time))
-            }
-            _ => (0, None),
-        };
-    }
-
-    fn is_backing_off(&self) -> bool {
-        self.retry_at.is_some_and(|at| Instant::now() < at)
-    }
-}
-
 const OBSERVE_EVERY: Duration = Duration::from_millis(10);
-/// When there are this many stream slots, the idle ones are dropped.
+/// When there are this many streams, the closed ones are dropped.
 const PEERS_MAX: usize = 256;
-const BACKOFF: Backoff = Backoff {
-    first: Duration::from_millis(200),
-    max: Duration::from_secs(30),
-};

@@ -251,20 +251,22 @@ impl PlanRunner {
         path: RemotePath,
     ) -> Option<impl Future<Output = ()> + use<>> {
         let hash = *path.info.path.hash();
-        let spec = path.nar.spec();
-        let weight = spec.nar_size.clamp(WEIGHT_MIN, WEIGHT_MAX) as u32;
+        let weight = path.info.nar_size.clamp(WEIGHT_MIN, WEIGHT_MAX) as u32;
         let transfer_permit = Arc::clone(&self.in_transfer)
             .acquire_many_owned(weight)
             .await;
         self.plan.lock().find(&hash)?;
-        if !self.resolver.downloads.has_space(&spec).await {
+        let path = self.resolver.fastest_copy(&cache, path, self.own).await;
+        if !self.resolver.downloads.has_space(&path.nar.spec()).await {
             return None;
         }
         // If both the cluster's members and an upstream cache have the NAR, these two *sides* race to deliver it.
         let sides = self.resolver.sides(&cache, &path, self.own).await;
         let mut plan = self.plan.lock();
         let planned = plan.find(&hash)?;
-        let download = PrefetchHandle::start(&self.resolver.downloads, path.nar, sides)?;
+        let download =
+            PrefetchHandle::start(&self.resolver.downloads, Arc::clone(&path.nar), sides)?;
+        planned.path = path;
         let runner = Arc::clone(self);
         let verified = download.until_verified();
         planned.download = Some(download);

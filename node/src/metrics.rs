@@ -18,6 +18,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::{Registry, Unit};
 
+use crate::api::diagnosis::MissReason;
 use crate::metrics::cluster::ClusterMetrics;
 use crate::metrics::table::{
     BucketMetrics, BuildMetrics, GcMetrics, NixStoreMetrics, PushMetrics, ScrapedGauge,
@@ -34,6 +35,7 @@ pub(crate) struct Metrics {
     sent: [Counter; Origin::NAMES.len()],
     narinfo_hits: [Counter; Origin::NAMES.len()],
     pub(crate) narinfo_misses: Counter,
+    misses: [Counter; MissReason::NAMES.len()],
     /// Bytes of NARs sent, compressed as sent.
     pub(crate) nar_sent: Counter,
     /// Bytes that members did not have to send, because they sent only the difference to an older NAR.
@@ -172,6 +174,11 @@ impl Metrics {
             nix_store: NixStoreMetrics::new(registry),
             builds: BuildMetrics::new(registry),
             narinfo_misses: register(registry, "narinfo_misses", "Narinfos not found anywhere"),
+            misses: {
+                let help = "Narinfos and NARs answered with 404, by reason";
+                let family = register(registry, "misses", help);
+                MissReason::NAMES.map(|reason| counter(&family, &[("reason", reason)]))
+            },
             nar_sent: register(registry, "nar_sent_bytes", "Bytes of NARs sent"),
             delta_saved: register(
                 registry,
@@ -260,6 +267,10 @@ impl Metrics {
 
     pub(crate) fn sent(&self, source: Origin) -> &Counter {
         &self.sent[source as usize]
+    }
+
+    pub(crate) fn misses(&self, reason: MissReason) -> &Counter {
+        &self.misses[reason as usize]
     }
 
     pub(crate) fn narinfo_hits_total(&self) -> u64 {

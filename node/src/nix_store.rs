@@ -265,6 +265,12 @@ impl LocalNixStore {
             && may_show(cache, info)
     }
 
+    /// Whether a signature has the name of one of `nix-store.public-keys`. This verifies nothing, and so is cheap.
+    pub(crate) fn names_public_key(&self, info: &PathInfo) -> bool {
+        let mut names = info.signatures.iter().map(|signature| signature.key_name());
+        names.any(|name| self.config.public_keys.iter().any(|key| key.name() == name))
+    }
+
     /// Whether one of `nix-store.public-keys` has signed the path.
     pub(crate) fn is_publicly_signed(&self, info: &PathInfo) -> bool {
         let fingerprint = info.fingerprint(&StoreDir::default());

@@ -4,18 +4,18 @@
 //! for every miss. For a NAR, the sources are tried one after the other. If a *public cache* such as cache.nixos.org
 //! has signed a path that members have too, the two *sides* [`race`](crate::source::race), and the faster delivers.
 //!
-//! A busy node lets a client wait for its turn, and then returns [`ResolvedNar::Busy`]. It never reports a miss because
-//! it is busy, since Nix would then build the path.
+//! A lookup has three answers: found, absent, and not yet. Nix builds a path after a 404, so its request is held
+//! ([`hold`]) while a source that is known to have the path is out of reach, and while this node is busy.
 
-use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_store::{PathInfo, StorePathHash};
+use attic_p2p::ids::CacheId;
+use attic_store::{NarHash, StorePathHash};
 use futures::future::{Either, select};
-use tokio::time::{Instant, timeout, timeout_at};
-use tracing::instrument;
+use tokio::time::timeout;
 
+use crate::api::diagnosis::MissReason;
 use crate::caches::Cache;
 use crate::caches::samples::SubstitutionProbes;
 use crate::cluster::directory::view::DirectoryView;
@@ -23,27 +23,28 @@ use crate::cluster::slot::ClusterSlot;
 use crate::download::Downloads;
 use crate::download::error::DownloadError;
 use crate::download::handle::DownloadHandle;
-use crate::download::reader::DownloadReader;
 use crate::download::remote::RemoteNar;
-use crate::download::spec::{DownloadKey, DownloadPurpose, DownloadSpec, NarEncoding};
+use crate::download::spec::{DownloadKey, DownloadPurpose, NarEncoding};
 use crate::local::LocalNode;
 use crate::metrics::Origin;
-use crate::resolve::delivery::{PrefetchHandle, RemoteNarReader};
+use crate::resolve::delivery::PrefetchHandle;
+use crate::resolve::hold::{NAR_HOLD_MAX, until_out_of_reach};
 use crate::source::bucket::BucketSource;
 use crate::source::nix_stores::NixStoreSource;
 use crate::source::own_store::OwnStoreSource;
 use crate::source::peers::PeerSource;
 use crate::source::race::RaceSourceFinder;
-use crate::source::race::reader::RaceReader;
-use crate::source::race::running::DownloadRace;
 use crate::source::race::sides::RaceSources;
 use crate::source::upstream::UpstreamSource;
 use crate::source::{LookupFuture, PathSource, SearchScope};
-use crate::sys::log::{REQUEST_SPAN_TARGET, chain};
+use crate::sys::log::chain;
 
+pub(crate) use crate::source::miss::Miss;
 pub(crate) use crate::source::{NarQuery, RemotePath};
 
 pub(crate) mod delivery;
+pub(crate) mod hold;
+pub(crate) mod nar;
 
 /// Finds missing paths at the sources and starts their downloads, mainly for the HTTP handlers and the prefetcher.
 pub(crate) struct PathResolver {
@@ -61,6 +62,14 @@ pub(crate) struct ClusterSources {
     pub(crate) bucket: Arc<BucketSource>,
     pub(crate) nix_stores: Arc<NixStoreSource>,
     pub(crate) races: RaceSourceFinder,
+}
+
+impl ClusterSources {
+    /// Returns whether a member's Nix store would deliver a NAR sooner than the members that have it in their caches.
+    fn is_store_faster(&self, cache: CacheId, path: &StorePathHash, nar: &NarHash) -> bool {
+        let holders = self.peers.finder.holders(nar);
+        self.nix_stores.outruns(cache, path, &holders)
+    }
 }
 
 /// Whether this machine's Nix store is a source for a client. It is `Hidden` from a client on this machine, which has
@@ -81,16 +90,6 @@ struct RankedSource {
     has_cache_paths: bool,
 }
 
-/// The way in which a missing NAR can be served to a client.
-pub(crate) enum ResolvedNar<T> {
-    /// The NAR is streamed from a source. It has the value from `resolve_nar`'s `choose_range`, and the range's reader.
-    Remote(T, Option<RemoteNarReader>),
-    /// The NAR is in the store now, and the handle protects it from collection.
-    Stored(DownloadHandle),
-    /// A source has the NAR, but other downloads take all memory, disk space or transfers.
-    Busy,
-}
-
 /// A download that was started before its client requested the NAR.
 pub(crate) struct EarlyDownload {
     pub(crate) path: RemotePath,
@@ -100,12 +99,12 @@ pub(crate) struct EarlyDownload {
 impl PathResolver {
     /// Returns the sources of a cache, best first: the sample paths that test Nix's setup, this machine's Nix store,
     /// the peers, the cluster's S3 bucket, the Nix stores that members share, and the upstreams (external caches).
-    /// If only members' Nix stores are known to have `path`, they precede the peers, each of which would cost a query.
+    /// If `stores_lead` returns a head start for the Nix stores, they precede the peers.
     async fn sources(
         &self,
         cache: &Cache,
-        path: Option<StorePathHash>,
         own: OwnNixStoreUse,
+        stores_lead: impl FnOnce(&ClusterSources, CacheId) -> Option<Duration>,
     ) -> Vec<RankedSource> {
         let ranked = |source, head_start, has_cache_paths| RankedSource {
             source,
@@ -128,7 +127,7 @@ impl PathResolver {
         if let Some(id) = cache.settings.shared_as
             && let Some(cluster) = cluster
         {
-            let stores_lead = path.and_then(|hash| cluster.nix_stores.head_start(id, &hash));
+            let stores_lead = stores_lead(&cluster, id);
             let before_peers = sources.len();
             let peers_delay = stores_lead.unwrap_or(NO_DELAY);
             sources.push(ranked(cluster.peers.clone(), peers_delay, true));
@@ -145,19 +144,66 @@ impl PathResolver {
     }
 
     async fn cache_sources(&self, cache: &Cache) -> Vec<RankedSource> {
-        let mut sources = self.sources(cache, None, OwnNixStoreUse::Hidden).await;
+        let mut sources = self
+            .sources(cache, OwnNixStoreUse::Hidden, |_, _| None)
+            .await;
         sources.retain(|ranked| ranked.has_cache_paths);
         sources
     }
 
+    /// Looks a path up once, without waiting for an outage to end.
     pub(crate) async fn resolve_path(
         &self,
         cache: &Arc<Cache>,
         hash: StorePathHash,
         own: OwnNixStoreUse,
-    ) -> Option<RemotePath> {
-        let sources = self.sources(cache, Some(hash), own).await;
-        find_path(&sources, cache, hash).await
+    ) -> Result<RemotePath, Miss> {
+        let at_start = self.miss_at_start(cache);
+        let stores_lead = |cluster: &ClusterSources, id| cluster.nix_stores.head_start(id, &hash);
+        let sources = self.sources(cache, own, stores_lead).await;
+        let found = find_path(&sources, cache, hash).await;
+        found.map_err(|miss| miss.max(at_start))
+    }
+
+    /// Returns the least miss that a lookup has if it begins now, since it may have to do without the cluster.
+    fn miss_at_start(&self, cache: &Cache) -> Miss {
+        if cache.settings.shared_as.is_none() || !self.cluster.is_starting() {
+            Miss::UNKNOWN
+        } else if self.cluster.is_awaited() {
+            Miss::NotYet(MissReason::Starting)
+        } else {
+            Miss::Absent(MissReason::Starting)
+        }
+    }
+
+    /// Replaces a path from the peers with the same one from a member's Nix store, if that is faster for this client.
+    pub(crate) async fn fastest_copy(
+        &self,
+        cache: &Arc<Cache>,
+        path: RemotePath,
+        own: OwnNixStoreUse,
+    ) -> RemotePath {
+        let hash = *path.info.path.hash();
+        let query = NarQuery {
+            cache: Arc::clone(cache),
+            nar: path.info.nar_hash,
+            path: Some(hash),
+            encoding: NarEncoding::Plain,
+        };
+        // Only a client on this machine is sure to request the uncompressed NAR, which is all that a Nix store sends.
+        if own == OwnNixStoreUse::Hidden
+            && path.origin == Origin::Peer
+            && let Some(id) = cache.settings.shared_as
+            && let Some(cluster) = self.cluster.get()
+            && cluster.is_store_faster(id, &hash, &query.nar)
+            && let Ok(found) = cluster
+                .nix_stores
+                .find_nar(&query, SearchScope::Likely)
+                .await
+        {
+            return found;
+        }
+        path
     }
 
     /// Remembers a served narinfo, so that the path's public cache can deliver the NAR if its members go offline.
@@ -189,7 +235,8 @@ impl PathResolver {
         cache: &Arc<Cache>,
         hash: StorePathHash,
     ) -> Option<RemotePath> {
-        find_path(&self.cache_sources(cache).await, cache, hash).await
+        let sources = self.cache_sources(cache).await;
+        find_path(&sources, cache, hash).await.ok()
     }
 
     /// Whether a stored NAR's URL should name its path, by which an upstream can find the NAR after it was collected.
@@ -197,168 +244,12 @@ impl PathResolver {
         self.upstreams.has_any_for(cache)
     }
 
-    /// Finds a source that delivers a NAR, and waits for its first bytes. A prefetched download, `started`, is tried
-    /// first, then each source where it expects the NAR (`Likely`), and then everywhere else (`LastResort`).
-    /// `choose_range` returns any value for the caller, and the range of the NAR to read, or `None` for no body.
-    pub(crate) async fn resolve_nar<T>(
-        &self,
-        query: &NarQuery,
-        own: OwnNixStoreUse,
-        started: Option<EarlyDownload>,
-        choose_range: impl Fn(&DownloadSpec, &PathInfo) -> (T, Option<Range<u64>>),
-    ) -> Option<ResolvedNar<T>> {
-        let wait_until = Instant::now() + WAIT_MAX;
-        let mut failed_prefetch = None;
-        if let Some(EarlyDownload { path, download }) = started
-            && self.may_use(query, &path, &download).await
-        {
-            let nar = &*path.nar;
-            let (selected, range) = choose_range(&nar.spec(), &path.info);
-            let Some(range) = range else {
-                return Some(ResolvedNar::Remote(selected, None));
-            };
-            let resolved = match download {
-                PrefetchHandle::Single(handle) => {
-                    let client = handle.clone_for_client();
-                    let reader = DownloadReader::new(client, query.encoding, range);
-                    start_reading(nar, reader, selected).await
-                }
-                PrefetchHandle::Race(race) => {
-                    start_reading_race(nar, race, range, selected, wait_until).await
-                }
-            };
-            if resolved.is_some() {
-                return resolved;
-            }
-            failed_prefetch = Some(nar.spec().key);
-        }
-        let sources = self.sources(&query.cache, None, own).await;
-        let mut has_tried_cache = false;
-        let mut busy = None;
-        for scope in [SearchScope::Likely, SearchScope::LastResort] {
-            if scope == SearchScope::LastResort
-                && let Some(path) = self.find_without_holder(query, own).await
-                && let Some(resolved) = self.open(path, query, own, &choose_range, wait_until).await
-            {
-                return Some(resolved);
-            }
-            for ranked in &sources {
-                // One download uses both the peers and the bucket, so only the first of these sources is tried.
-                if ranked.has_cache_paths && has_tried_cache {
-                    continue;
-                }
-                let Some(path) = ranked.source.find_nar(query, scope).await else {
-                    continue;
-                };
-                has_tried_cache |= ranked.has_cache_paths;
-                if failed_prefetch == Some(path.nar.spec().key) {
-                    continue;
-                }
-                match self.open(path, query, own, &choose_range, wait_until).await {
-                    Some(ResolvedNar::Busy) => busy = Some(ResolvedNar::Busy),
-                    Some(resolved) => return Some(resolved),
-                    None => {}
-                }
-            }
-        }
-        busy
-    }
-
-    /// Returns whether a prefetched download has the requested encoding. A race is also refused if the path is *barred*
-    /// (removed, quarantined or private), since the public cache would deliver it regardless.
-    async fn may_use(
-        &self,
-        query: &NarQuery,
-        path: &RemotePath,
-        download: &PrefetchHandle,
-    ) -> bool {
-        match (download, self.cluster.get()) {
-            (PrefetchHandle::Single(handle), _) => handle.spec.len(query.encoding).is_some(),
-            (PrefetchHandle::Race(_), Some(cluster)) => {
-                query.encoding == NarEncoding::Plain
-                    && !cluster.races.is_barred(&query.cache, &path.info).await
-            }
-            (PrefetchHandle::Race(_), None) => false,
-        }
-    }
-
-    /// Finds a NAR at its public cache when no *holder*, a member that stores it, can deliver it. That serves only
-    /// local clients, uncompressed.
-    async fn find_without_holder(
-        &self,
-        query: &NarQuery,
-        own: OwnNixStoreUse,
-    ) -> Option<RemotePath> {
-        if own == OwnNixStoreUse::Served || query.encoding == NarEncoding::Frames {
-            return None;
-        }
-        self.cluster.get()?.races.find_without_holder(query).await
-    }
-
-    /// Starts to read the NAR of `path`, from its source or in a race. `None` means that the next source is tried.
-    async fn open<T>(
-        &self,
-        path: RemotePath,
-        query: &NarQuery,
-        own: OwnNixStoreUse,
-        choose_range: &impl Fn(&DownloadSpec, &PathInfo) -> (T, Option<Range<u64>>),
-        wait_until: Instant,
-    ) -> Option<ResolvedNar<T>> {
-        let spec = path.nar.spec();
-        if spec.len(query.encoding).is_none() {
-            // The client's narinfo dates from when this node stored the NAR, so it wants the compressed form. This
-            // source cannot supply that, but storing the NAR compresses it again.
-            return self.open_stored(path, wait_until).await;
-        }
-        let (selected, range) = choose_range(&spec, &path.info);
-        let Some(range) = range else {
-            // Without a download, only a source that is sure to have the NAR may report it.
-            if !path.is_confirmed {
-                return None;
-            }
-            return Some(ResolvedNar::Remote(selected, None));
-        };
-        if query.encoding == NarEncoding::Plain
-            && let Some(sides) = self.sides(&query.cache, &path, own).await
-        {
-            let race = DownloadRace::start(&self.downloads, sides, DownloadPurpose::Client);
-            return start_reading_race(&*path.nar, race, range, selected, wait_until).await;
-        }
-        let handle = self.downloads.start_for_client(Arc::clone(&path.nar));
-        let Ok(handle) = timeout_at(wait_until, handle).await else {
-            log_unavailable(&*path.nar, &DownloadError::TooMany);
-            return Some(ResolvedNar::Busy);
-        };
-        let handle = handle
-            .inspect_err(|error| log_unavailable(&*path.nar, error))
-            .ok()?;
-        let reader = DownloadReader::new(handle, query.encoding, range);
-        start_reading(&*path.nar, reader, selected).await
-    }
-
-    /// Downloads the entire NAR into the store. It reports `Busy` if only other downloads keep the NAR from fitting.
-    async fn open_stored<T>(
-        &self,
-        path: RemotePath,
-        wait_until: Instant,
-    ) -> Option<ResolvedNar<T>> {
-        let spec = path.nar.spec();
-        if !self.downloads.can_keep(&spec).await {
-            let is_busy = self.downloads.can_keep_when_idle(&spec).await;
-            return is_busy.then_some(ResolvedNar::Busy);
-        }
-        match timeout_at(wait_until, self.store(&path, DownloadPurpose::Client)).await {
-            Ok(stored) => stored.map(ResolvedNar::Stored),
-            Err(_) => Some(ResolvedNar::Busy),
-        }
-    }
-
     /// Stores and publishes a path. The handle keeps its NAR from collection.
     pub(crate) async fn store_path(&self, path: RemotePath) -> Option<DownloadHandle> {
         if !self.downloads.can_keep(&path.nar.spec()).await {
             return None;
         }
-        let stored = timeout(WAIT_MAX, self.store(&path, DownloadPurpose::Client)).await;
+        let stored = timeout(NAR_HOLD_MAX, self.store(&path, DownloadPurpose::Client)).await;
         stored.ok()?
     }
 
@@ -366,12 +257,18 @@ impl PathResolver {
     pub(crate) async fn store_nar(&self, query: &NarQuery) -> Option<DownloadHandle> {
         // The result is not needed: the lookup queries the peers, in case their announcement has not arrived yet.
         self.published_path(&query.cache, query.path?).await;
-        let sources = self.sources(&query.cache, None, OwnNixStoreUse::Hidden);
+        let sources = self.sources(&query.cache, OwnNixStoreUse::Hidden, |_, _| None);
         for ranked in sources.await {
-            if let Some(path) = ranked.source.find_nar(query, SearchScope::Likely).await
-                && let Some(handle) = self.store_path(path).await
-            {
-                return Some(handle);
+            let Ok(path) = ranked.source.find_nar(query, SearchScope::Likely).await else {
+                continue;
+            };
+            // A push does not wait through an outage.
+            let nar = Arc::clone(&path.nar);
+            tokio::select! {
+                stored = self.store_path(path) => if stored.is_some() {
+                    return stored;
+                },
+                () = until_out_of_reach(&*nar) => {}
             }
         }
         None
@@ -385,7 +282,7 @@ impl PathResolver {
         purpose: DownloadPurpose,
     ) -> Option<DownloadHandle> {
         for ranked in self.cache_sources(&query.cache).await {
-            if let Some(path) = ranked.source.find_nar(query, SearchScope::Likely).await {
+            if let Ok(path) = ranked.source.find_nar(query, SearchScope::Likely).await {
                 return self.store(&path, purpose).await;
             }
         }
@@ -415,61 +312,21 @@ fn find_path<'a>(
     hash: StorePathHash,
 ) -> LookupFuture<'a> {
     Box::pin(async move {
-        let (last, earlier) = sources.split_last()?;
+        let (last, earlier) = sources.split_last().ok_or(Miss::UNKNOWN)?;
         let mut earlier = find_path(earlier, cache, hash);
         let find_last = || last.source.find_path(cache, hash);
-        match timeout(last.head_start, &mut earlier).await {
-            Ok(Some(path)) => Some(path),
-            Ok(None) => find_last().await,
+        let (earlier, last) = match timeout(last.head_start, &mut earlier).await {
+            Ok(Ok(path)) => return Ok(path),
+            Ok(missed) => (missed, find_last().await),
             Err(_) => match select(earlier, find_last()).await {
-                Either::Left((Some(path), _)) => Some(path),
-                Either::Left((None, last_lookup)) => last_lookup.await,
-                Either::Right((Some(path), _)) if last.has_cache_paths => Some(path),
-                Either::Right((path, earlier)) => earlier.await.or(path),
+                Either::Left((Ok(path), _)) => return Ok(path),
+                Either::Left((missed, last_lookup)) => (missed, last_lookup.await),
+                Either::Right((Ok(path), _)) if last.has_cache_paths => return Ok(path),
+                Either::Right((last, earlier)) => (earlier.await, last),
             },
-        }
+        };
+        earlier.or_else(|first| last.map_err(|second| first.max(second)))
     })
-}
-
-/// Waits for the first bytes of a download. Returns `None` if the caller should try the next source.
-#[instrument(target = REQUEST_SPAN_TARGET, level = "debug", name = "download", skip_all)]
-async fn start_reading<T>(
-    nar: &dyn RemoteNar,
-    mut reader: DownloadReader,
-    selected: T,
-) -> Option<ResolvedNar<T>> {
-    let deadline = Instant::now() + nar.spec().timeout;
-    let Err(error) = reader.start(deadline).await else {
-        let reader = RemoteNarReader::Single(reader);
-        return Some(ResolvedNar::Remote(selected, Some(reader)));
-    };
-    log_unavailable(nar, &error);
-    // A transfer from Nix stores that has started fails with its own error. A timeout means that it is still queued.
-    let is_queued =
-        matches!(error, DownloadError::Timeout) && nar.spec().key.origin == Origin::NixStore;
-    is_queued.then_some(ResolvedNar::Busy)
-}
-
-/// Works like [`start_reading`], for a race between the members' `nar` and that of its public cache.
-async fn start_reading_race<T>(
-    nar: &dyn RemoteNar,
-    race: DownloadRace,
-    range: Range<u64>,
-    selected: T,
-    wait_until: Instant,
-) -> Option<ResolvedNar<T>> {
-    let mut reader = Box::new(RaceReader::new(race, range));
-    match timeout_at(wait_until, reader.start()).await {
-        Ok(Ok(())) => {
-            let reader = RemoteNarReader::Race(reader);
-            Some(ResolvedNar::Remote(selected, Some(reader)))
-        }
-        Ok(Err(error)) => {
-            log_unavailable(nar, &error);
-            None
-        }
-        Err(_) => Some(ResolvedNar::Busy),
-    }
 }
 
 fn log_unavailable(nar: &dyn RemoteNar, error: &DownloadError) {
@@ -483,5 +340,3 @@ fn log_unavailable(nar: &dyn RemoteNar, error: &DownloadError) {
 const NO_DELAY: Duration = Duration::ZERO;
 /// Members reply within this time, so the bucket and the upstreams are not queried for paths that members have.
 const LAN_DELAY: Duration = Duration::from_millis(20);
-/// The longest wait for a busy source. It is below the five minutes after which Nix gives a request up.
-const WAIT_MAX: Duration = Duration::from_secs(240);

@@ -23,11 +23,13 @@ use crate::caches::Cache;
 use crate::download::remote::RemoteNar;
 use crate::download::spec::NarEncoding;
 use crate::metrics::Origin;
+use crate::source::miss::Miss;
 
 pub(crate) mod bucket;
 pub(crate) mod chunks;
 pub(crate) mod cluster_path;
 pub(crate) mod deltas;
+pub(crate) mod miss;
 pub(crate) mod nix_stores;
 pub(crate) mod own_store;
 pub(crate) mod peers;
@@ -37,7 +39,7 @@ pub(crate) mod samples;
 pub(crate) mod upstream;
 
 /// One kind of source in which the resolver looks up missing paths. Both methods return within the source's own
-/// deadline, treat a failure as a miss, and are cancel safe. Neither downloads a NAR.
+/// deadline, and are cancel safe. Neither downloads a NAR or waits for an outage to end: the [`Miss`] reports that.
 pub(crate) trait PathSource: Send + Sync {
     /// Finds a path whose NAR this source can deliver now.
     fn find_path<'a>(&'a self, cache: &'a Arc<Cache>, hash: StorePathHash) -> LookupFuture<'a>;
@@ -46,7 +48,7 @@ pub(crate) trait PathSource: Send + Sync {
     fn find_nar<'a>(&'a self, query: &'a NarQuery, scope: SearchScope) -> LookupFuture<'a>;
 }
 
-pub(crate) type LookupFuture<'a> = BoxFuture<'a, Option<RemotePath>>;
+pub(crate) type LookupFuture<'a> = BoxFuture<'a, Result<RemotePath, Miss>>;
 
 /// A path that a lookup has found at a source, with the means to download its NAR.
 #[derive(Clone)]
@@ -77,6 +79,18 @@ impl NarQuery {
             path: None,
             encoding: NarEncoding::Frames,
         }
+    }
+
+    /// Returns the path, for a source that finds NARs only by it.
+    fn named_path(&self) -> Result<StorePathHash, Miss> {
+        self.path.ok_or(Miss::UNKNOWN)
+    }
+
+    fn check_nar(&self, found: RemotePath) -> Result<RemotePath, Miss> {
+        if found.info.nar_hash != self.nar {
+            return Err(Miss::UNKNOWN);
+        }
+        Ok(found)
     }
 }
 

@@ -268,6 +268,14 @@ impl Dialer {
         entry.dial_by(first);
     }
 
+    /// The known addresses of `node`, or none if it has refused this node.
+    pub(crate) fn addresses_of(&self, node: NodeId) -> Vec<Multiaddr> {
+        match self.targets.get(&DialTarget::Node(node)) {
+            Some(entry) if !entry.refused => entry.addresses.clone(),
+            Some(_) | None => Vec::new(),
+        }
+    }
+
     /// The most recently added address of `node` that has a host name.
     pub(crate) fn named_address(&self, node: NodeId) -> Option<Multiaddr> {
         let addresses = &self.targets.get(&DialTarget::Node(node))?.addresses;

@@ -13,7 +13,7 @@
 //! - Downloads share a peer by [`DownloadUrgency`]. A request that is queued behind others does not count as late: a
 //!   source counts as working while bytes arrive on its link, for whichever request.
 //! - A late request that the reader needs is *hedged*, or repeated at a second source, within [`HEDGE_PERCENT`] of the
-//!   NAR's bytes. A stalled source loses its requests and is avoided for a while. A source of wrong bytes is banned.
+//!   NAR's bytes. A stalled source is avoided until it is heard again. A source of wrong bytes is banned.
 //! - In a flash crowd (at least as many peers fetching the NAR as having all of it), rendezvous hashing picks one node
 //!   to fetch each *scarce* section, which none of them has yet. The others take over if it makes no progress.
 //! - Near sources come before far ones, by their [`SourceTier`]. A node announces an *intent* for the sections that it
@@ -231,6 +231,15 @@ impl FetchScheduler {
         &self.chunks.stored
     }
 
+    /// The sources that are avoided until they are heard again. The caller should probe them.
+    pub fn stalled_sources(&self) -> impl Iterator<Item = NodeId> {
+        let stalled = self
+            .sources
+            .iter()
+            .filter(|(_, source)| source.is_stalled());
+        stalled.map(|(node, _)| *node)
+    }
+
     /// The cost of the download so far.
     pub fn stats(&self) -> FetchStats {
         self.stats
@@ -268,8 +277,10 @@ impl FetchScheduler {
             FetchEvent::SectionsGained { node, sections } => self.on_gain(now, node, &sections),
             FetchEvent::Intent { node, sections } => self.on_intent(now, node, sections),
             FetchEvent::SourceGone { node } => self.remove_source(node, peers),
-            // A peer with the NAR is reconnecting or has yet to reply, so the `NO_SOURCE_AFTER` timeout starts anew.
-            FetchEvent::Resuming => self.sourceless_since = None,
+            FetchEvent::Resuming => {
+                self.sourceless_since = None;
+                self.deferred_at = now;
+            }
             FetchEvent::ChunkArrived {
                 node,
                 request,

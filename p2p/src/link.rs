@@ -5,11 +5,11 @@
 //! delivers less than the *lowest rate* (2,000 bytes a second over 30 s), or nothing for the caller's timeout plus the
 //! *expected delay*, which is the silence that round trips and full queues explain.
 //!
-//! Wait for a reply with [`PeerLink::wait`], and check [`PeerLink::is_silent`] before making a client wait. Report what
-//! only the caller can observe with [`PeerLink::expect_reply`], [`PeerLink::measure`] and the `record_…` methods.
+//! Wait for a reply with [`PeerLink::wait`], and check [`PeerLink::reachability`] before making a client wait. Report
+//! what only the caller can observe with [`PeerLink::expect_reply`], [`PeerLink::measure`] and the `record_…` methods.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -23,11 +23,41 @@ use crate::peer_state::PeerHealth;
 use crate::progress::{LinkProgress, REQUEST_DEADLINE};
 use crate::request_queue::RequestLimiter;
 
-/// The links to all peers. A link lasts as long as a connection or a caller references it. Cheap to clone.
+pub use crate::peer_state::PROBE_INTERVAL;
+
+/// A source that has been out of reach for this long is given up, until it is heard again.
+pub const OUTAGE_MAX: Duration = Duration::from_secs(30);
+
+/// Whether a source can be used now, or is worth waiting for. Of several sources, the least value counts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Reachability {
+    /// It responds.
+    Reachable,
+    /// It has been out of reach for less than [`OUTAGE_MAX`], and may well return.
+    Awaited,
+    /// It has been out of reach for longer.
+    GivenUp,
+}
+
+impl Reachability {
+    /// The state of a source that has been out of reach for `outage`.
+    pub fn after(outage: Duration) -> Self {
+        if outage < OUTAGE_MAX {
+            Self::Awaited
+        } else {
+            Self::GivenUp
+        }
+    }
+}
+
+/// The links to all peers. A link lasts while a caller references it, or its member is connected or missed. Cheap to
+/// clone.
 #[derive(Clone, Debug)]
 pub struct LinkTable {
     epoch: Instant,
-    by_node: Arc<Mutex<BTreeMap<NodeId, Weak<LinkState>>>>,
+    by_node: Arc<Mutex<BTreeMap<NodeId, Arc<LinkState>>>>,
+    /// When this process was last seen to run. It is `None` until the first [`LinkTable::tick`].
+    running_at: Arc<Mutex<Option<Duration>>>,
 }
 
 /// The link to one peer. Cheap to clone.
@@ -60,6 +90,7 @@ impl Default for LinkTable {
         Self {
             epoch: Instant::now(),
             by_node: Arc::default(),
+            running_at: Arc::default(),
         }
     }
 }
@@ -68,16 +99,53 @@ impl LinkTable {
     /// The link to a node, which is created if necessary. It makes no progress while the node is not connected.
     pub fn link_to(&self, node: NodeId) -> PeerLink {
         let mut by_node = self.by_node.lock();
-        let known = by_node.get(&node).and_then(Weak::upgrade);
+        let known = by_node.get(&node).cloned();
         let state = known.unwrap_or_else(|| {
             let state = Arc::default();
-            by_node.retain(|_, state| state.strong_count() > 0);
-            by_node.insert(node, Arc::downgrade(&state));
+            by_node.retain(|_, state| is_in_use(state) || !state.peer.lock().is_unneeded());
+            by_node.insert(node, Arc::clone(&state));
             state
         });
         PeerLink {
             links: self.clone(),
             state,
+        }
+    }
+
+    /// Forgets the links to former members.
+    pub(crate) fn retain_members(&self, is_member: impl Fn(&NodeId) -> bool) {
+        let mut by_node = self.by_node.lock();
+        by_node.retain(|node, state| is_member(node) || is_in_use(state));
+    }
+
+    /// Has a node that is not connected count as out of reach from now on, unless it does already.
+    pub(crate) fn expect_connection(&self, node: NodeId) {
+        let link = self.link_to(node);
+        let mut peer = link.peer();
+        if !peer.is_connected() {
+            peer.record_lost(self.now());
+        }
+    }
+
+    /// Notes that this process runs. Call it every second, so that a longer gap reveals a pause.
+    pub(crate) fn tick(&self) {
+        self.running_at.lock().get_or_insert(self.now());
+        self.discount_pause();
+    }
+
+    /// The monotonic clock stops while a machine sleeps, but not while a process or a virtual machine is suspended.
+    /// Readers of outages call this too, because they may run before the first tick after such a pause.
+    fn discount_pause(&self) {
+        let mut running_at = self.running_at.lock();
+        let Some(running_at) = running_at.as_mut() else {
+            return;
+        };
+        let now = self.now();
+        let gap = now.saturating_sub(std::mem::replace(running_at, now));
+        if gap >= PAUSE_MIN {
+            for state in self.by_node.lock().values() {
+                state.peer.lock().discount_pause(gap);
+            }
         }
     }
 
@@ -91,7 +159,6 @@ impl LinkTable {
         self.by_node
             .lock()
             .values()
-            .filter_map(Weak::upgrade)
             .any(|link| link.peer.lock().progress.is_congested(self.now()))
     }
 
@@ -129,21 +196,30 @@ impl PeerLink {
         }
     }
 
-    /// Records that a Nix client has waited for the peer in vain, so that the next client need not wait again.
-    pub fn record_client_failure(&self) {
-        self.peer().record_client_failure(self.links.now());
+    /// Whether the peer is connected and responds, and otherwise whether it is still worth waiting for.
+    pub fn reachability(&self) -> Reachability {
+        self.links.discount_pause();
+        let since = self.peer().unanswered_since();
+        let outage = since.map_or(Duration::ZERO, |since| {
+            self.links.now().saturating_sub(since)
+        });
+        let is_connected = self.peer().is_connected();
+        if is_connected && outage < OUTAGE_MAX && !self.is_silent(UNREACHABLE_AFTER) {
+            Reachability::Reachable
+        } else {
+            Reachability::after(outage)
+        }
+    }
+
+    /// Whether the caller should find out now if the peer is there. This is true once per [`PROBE_INTERVAL`].
+    pub fn try_begin_probe(&self) -> bool {
+        self.peer().try_begin_probe(self.links.now())
     }
 
     /// Whether the peer owes a reply, and a `wait` with this `timeout` that began at the request would have given up.
     pub fn is_silent(&self, timeout: Duration) -> bool {
-        let since = self.peer().awaiting_since(self.links.now());
+        let since = self.peer().awaiting_since;
         since.is_some_and(|since| self.is_stalled(self.links.epoch + since, timeout))
-    }
-
-    /// Like `is_silent`, with the timeout that fails a request. It reveals a frozen peer, which may stay connected for
-    /// a minute.
-    pub fn is_asleep(&self) -> bool {
-        self.is_silent(REQUEST_DEADLINE)
     }
 
     /// Records that a look-up (a query for a path) had no reply after `late_after`.
@@ -202,8 +278,8 @@ impl PeerLink {
     }
 
     fn with_other_links(&self, mut progress: LinkProgress) -> LinkProgress {
-        for other in self.links.by_node.lock().values().filter_map(Weak::upgrade) {
-            if !Arc::ptr_eq(&other, &self.state) {
+        for other in self.links.by_node.lock().values() {
+            if !Arc::ptr_eq(other, &self.state) {
                 progress.account_for_other(&other.peer.lock().progress);
             }
         }
@@ -217,8 +293,7 @@ impl PeerLink {
 
     /// Records bytes that are still encrypted. They end a silence, but do not count towards the rate.
     pub(crate) fn record_raw_bytes(&self, bytes: usize) {
-        let progress = &mut self.peer().progress;
-        progress.record_raw_bytes(self.links.now(), bytes as u64);
+        self.peer().record_raw_bytes(self.links.now(), bytes as u64);
     }
 
     /// Records that a read or write that has been waiting from `since` on has advanced. A long wait means congestion.
@@ -228,7 +303,22 @@ impl PeerLink {
     }
 
     pub(crate) fn record_ping(&self, round_trip: Duration) {
-        self.peer().progress.record_ping(round_trip);
+        self.peer().record_ping(round_trip);
+    }
+
+    pub(crate) fn record_connected(&self) {
+        self.peer().record_connected(self.links.now());
+    }
+
+    /// Records that the last connection has closed, although this node has a use for it.
+    pub(crate) fn record_lost(&self) {
+        self.links.discount_pause();
+        self.peer().record_lost(self.links.now());
+    }
+
+    /// Records that the last connection has closed, and is not missed.
+    pub(crate) fn record_unneeded(&self) {
+        self.peer().record_unneeded();
     }
 
     /// The queue that limits how many requests this node sends to the peer at once.
@@ -276,6 +366,10 @@ impl Drop for PendingReplyGuard {
     }
 }
 
+fn is_in_use(state: &Arc<LinkState>) -> bool {
+    Arc::strong_count(state) > 1
+}
+
 async fn reply_unless_stalled<T>(
     stalled: impl Future,
     reply: impl Future<Output = T>,
@@ -287,6 +381,11 @@ async fn reply_unless_stalled<T>(
     }
 }
 
+/// A connected peer is out of reach once it has owed a reply for this long, beyond the expected delay.
+const UNREACHABLE_AFTER: Duration = Duration::from_secs(2);
+/// A shorter gap between two ticks may come from a busy machine.
+const PAUSE_MIN: Duration = Duration::from_secs(5);
+
 #[cfg(test)]
 mod tests {
     use std::future::pending;
@@ -294,6 +393,41 @@ mod tests {
     use tokio::time::sleep;
 
     use super::*;
+
+    async fn run_for(links: &LinkTable, time: Duration) {
+        for _ in 0..time.as_secs() {
+            sleep(Duration::from_secs(1)).await;
+            links.tick();
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_silent_peer_is_awaited_then_given_up_and_used_again_when_it_replies() {
+        let links = LinkTable::default();
+        let link = links.link_to(NodeId::from_bytes([1; 32]));
+        link.record_connected();
+        let request = link.expect_reply();
+        assert_eq!(link.reachability(), Reachability::Reachable);
+        run_for(&links, UNREACHABLE_AFTER).await;
+        assert_eq!(link.reachability(), Reachability::Awaited);
+        run_for(&links, OUTAGE_MAX - UNREACHABLE_AFTER).await;
+        assert_eq!(link.reachability(), Reachability::GivenUp);
+        request.mark_arrived();
+        link.record_raw_bytes(10);
+        assert_eq!(link.reachability(), Reachability::Reachable);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_pause_of_this_process_does_not_count_towards_an_outage() {
+        let links = LinkTable::default();
+        let node = NodeId::from_bytes([1; 32]);
+        links.link_to(node).record_lost();
+        run_for(&links, OUTAGE_MAX / 2).await;
+        sleep(10 * OUTAGE_MAX).await;
+        assert_eq!(links.link_to(node).reachability(), Reachability::Awaited);
+        run_for(&links, OUTAGE_MAX / 2).await;
+        assert_eq!(links.link_to(node).reachability(), Reachability::GivenUp);
+    }
 
     #[tokio::test(start_paused = true)]
     async fn a_request_to_a_near_peer_waits_longer_while_another_fills_a_slow_line() {

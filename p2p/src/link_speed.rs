@@ -42,6 +42,10 @@ impl LinkSpeed {
         if !self.has_replied_within(BURST_PAUSE, now) {
             self.burst_bytes = 0;
         }
+        // The link has been idle, so its old rate, which may date from a dip, must soon yield to the new samples.
+        if !self.has_replied_within(BURST_PAUSE, sample.requested_at) {
+            self.plain.shorten();
+        }
         // Count only the time after the round trip and after the previous reply. The rest says nothing about the rate.
         let due_at = sample.requested_at + self.round_trip.max(FAR_ROUND_TRIP);
         let previous = self.last_reply_at.replace(now).unwrap_or(due_at);
@@ -114,7 +118,11 @@ impl LinkSpeed {
             0 | 1 => AMPLE_RATE,
             _ => SHARED_AMPLE_RATE,
         };
-        if rate >= ample_rate || !self.has_replied_within(OUTRUN_FOR, now) {
+        // A link that is outrun is no longer measured. It gets another chance the sooner, the less that costs.
+        let outrun_for = self
+            .time_for(WINDOW_LEN)
+            .clamp(OUTRUN_FOR_MIN, OUTRUN_FOR_MAX);
+        if rate >= ample_rate || !self.has_replied_within(outrun_for, now) {
             return false;
         }
         let mut tried = rivals();
@@ -147,6 +155,14 @@ impl Throughput {
         self.waited += waited;
     }
 
+    /// Keeps the rate, with the least weight at which it is still known.
+    fn shorten(&mut self) {
+        if self.waited > WINDOW_TIME {
+            self.bytes = (self.rate() as f64 * WINDOW_TIME.as_secs_f64()) as u64;
+            self.waited = WINDOW_TIME;
+        }
+    }
+
     /// Bytes per second, at least one.
     fn rate(&self) -> u64 {
         let micros = self.waited.as_micros().max(1) as u64;
@@ -173,8 +189,8 @@ const AMPLE_RATE: u64 = 2_000_000;
 /// The same bound for a peer with several recipients. It is far lower, because they share the rate so unevenly that one
 /// of them may underestimate the total by a factor of three.
 const SHARED_AMPLE_RATE: u64 = 250_000;
-/// A link that has been outrun is no longer measured, so it is tried again after this time.
-const OUTRUN_FOR: Duration = Duration::from_secs(30);
+const OUTRUN_FOR_MIN: Duration = Duration::from_secs(3);
+const OUTRUN_FOR_MAX: Duration = Duration::from_secs(30);
 
 #[cfg(test)]
 mod tests {
@@ -315,7 +331,7 @@ mod tests {
         assert!(slow.is_outrun(1, || vec![untried], now));
         assert!(slow.is_outrun(1, || vec![slow, fast], now));
         assert!(!slow.is_outrun(1, || vec![slow, untried], now));
-        assert!(!slow.is_outrun(1, || vec![fast], now + OUTRUN_FOR));
+        assert!(!slow.is_outrun(1, || vec![fast], now + OUTRUN_FOR_MAX));
         assert!(!fast.is_outrun(1, || vec![untried], now));
     }
 
@@ -331,6 +347,18 @@ mod tests {
         let slow = SimulatedLink::new(Duration::ZERO).one_by_one(400);
         let now = slow.last_reply_at.unwrap();
         assert!(slow.is_outrun(2, || vec![LinkSpeed::default()], now));
+    }
+
+    #[test]
+    fn a_link_that_was_outrun_in_a_dip_is_soon_tried_and_rated_anew() {
+        let mut line = SimulatedLink::new(Duration::ZERO);
+        let is_outrun = |line: &SimulatedLink| line.speed.is_outrun(1, Vec::new, line.now);
+        line.receive(2, 2, false);
+        assert!(is_outrun(&line));
+        line.now += Duration::from_secs(5);
+        assert!(!is_outrun(&line));
+        line.receive(1, 50, false);
+        assert!(!is_outrun(&line));
     }
 
     #[test]

@@ -250,6 +250,12 @@ impl NetworkHandle {
         let _ = self.commands.send(NetworkCommand::SpareRelays(nodes)).await;
     }
 
+    /// Tries once to open a new connection to a node that is out of reach. That replaces a silent connection, on which
+    /// TCP may wait many seconds before it resends. This does not wait for the result.
+    pub async fn redial(&self, node: NodeId) {
+        let _ = self.commands.send(NetworkCommand::Redial(node)).await;
+    }
+
     /// Immediately redials all known disconnected nodes, as after a network change, even those that refused this node.
     pub async fn redial_all(&self) {
         let _ = self.commands.send(NetworkCommand::RedialAll).await;

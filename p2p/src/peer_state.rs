@@ -1,5 +1,6 @@
-//! Tracks how responsive one connected peer is, so that requests need not wait for one that is asleep or always late. A
-//! *look-up* is a query for a path. The module reads no clock: times are durations since any fixed moment.
+//! The record of one peer: when it was last heard, what it has left unanswered, and its rate. Every layer that chooses
+//! between peers reads this record, and keeps no memory of an outage itself. The module reads no clock: times are
+//! durations since any fixed moment.
 
 use std::time::Duration;
 
@@ -11,17 +12,67 @@ pub(crate) struct PeerHealth {
     /// When data last arrived from the peer, which tells whether it is alive.
     pub(crate) progress: LinkProgress,
     pub(crate) speed: LinkSpeed,
+    connection: ConnectionState,
     /// The number of open requests to which a responsive peer replies at once.
     open_requests: usize,
-    /// Since when a reply is owed. Stays set when a request fails, so that a sleeping peer is waited for only once.
-    awaiting_since: Option<Duration>,
-    /// When a request last ended without a reply.
-    failed_at: Duration,
-    /// The number of consecutive look-ups with a late reply or none, and the time of the last.
+    /// Since when a reply is owed. A request that times out leaves this set until the peer next replies.
+    pub(crate) awaiting_since: Option<Duration>,
+    probed_at: Option<Duration>,
+    /// The number of consecutive queries for paths with a late reply or none, and the time of the last.
     late_lookups: Option<(u8, Duration)>,
 }
 
+#[derive(Clone, Copy, Debug, Default)]
+enum ConnectionState {
+    /// There is no connection, and this node has not tried to open one.
+    #[default]
+    Unneeded,
+    Open {
+        heard_at: Duration,
+    },
+    Lost {
+        unanswered_since: Duration,
+    },
+}
+
 impl PeerHealth {
+    pub(crate) fn record_connected(&mut self, now: Duration) {
+        self.connection = ConnectionState::Open { heard_at: now };
+        self.restart_wait(now);
+    }
+
+    /// Records that a needed connection has closed, or has yet to open. An outage that has begun earlier continues.
+    pub(crate) fn record_lost(&mut self, now: Duration) {
+        let unanswered_since = self.unanswered_since().map_or(now, |since| since.min(now));
+        self.connection = ConnectionState::Lost { unanswered_since };
+    }
+
+    pub(crate) fn record_unneeded(&mut self) {
+        self.connection = ConnectionState::Unneeded;
+    }
+
+    pub(crate) fn is_connected(&self) -> bool {
+        matches!(self.connection, ConnectionState::Open { .. })
+    }
+
+    pub(crate) fn is_unneeded(&self) -> bool {
+        matches!(self.connection, ConnectionState::Unneeded)
+    }
+
+    pub(crate) fn record_raw_bytes(&mut self, now: Duration, bytes: u64) {
+        self.progress.record_raw_bytes(now, bytes);
+        if let ConnectionState::Open { heard_at } = &mut self.connection {
+            *heard_at = now;
+        }
+    }
+
+    pub(crate) fn record_ping(&mut self, round_trip: Duration) {
+        self.progress.record_ping(round_trip);
+        if self.open_requests == 0 {
+            self.awaiting_since = None;
+        }
+    }
+
     pub(crate) fn record_reply_bytes(&mut self, now: Duration, bytes: u64) {
         self.progress.record_reply_bytes(now, bytes);
         if self.open_requests == 0 {
@@ -30,7 +81,7 @@ impl PeerHealth {
     }
 
     pub(crate) fn expect_reply(&mut self, now: Duration) {
-        self.awaiting_since = self.awaiting_since(now).or(Some(now));
+        self.awaiting_since.get_or_insert(now);
         self.open_requests += 1;
     }
 
@@ -38,21 +89,50 @@ impl PeerHealth {
     pub(crate) fn stop_expecting(&mut self, now: Duration, has_replied: bool) {
         self.open_requests -= 1;
         if has_replied {
-            self.awaiting_since = (self.open_requests > 0).then_some(now);
-        } else {
-            self.failed_at = now;
+            self.restart_wait(now);
         }
     }
 
-    /// Records that a Nix client has waited in vain. A reply is then owed since time zero, so others need not wait.
-    pub(crate) fn record_client_failure(&mut self, now: Duration) {
-        self.awaiting_since = Some(Duration::ZERO);
-        self.failed_at = now;
+    fn restart_wait(&mut self, now: Duration) {
+        self.awaiting_since = (self.open_requests > 0).then_some(now);
     }
 
-    pub(crate) fn awaiting_since(&self, now: Duration) -> Option<Duration> {
-        let is_forgotten = self.open_requests == 0 && now >= self.failed_at + FAILURE_COUNTS_FOR;
-        self.awaiting_since.filter(|_| !is_forgotten)
+    /// The time of the first unanswered request or ping, or of the peer's goodbye. On a healthy connection this lies
+    /// in the future: it is the time by which the next ping is sent.
+    pub(crate) fn unanswered_since(&self) -> Option<Duration> {
+        match self.connection {
+            ConnectionState::Unneeded => None,
+            ConnectionState::Open { heard_at } => {
+                let ping_at = heard_at + PING_INTERVAL;
+                let requested_at = self.awaiting_since.unwrap_or(ping_at);
+                Some(ping_at.min(requested_at.max(self.progress.last_progress_at())))
+            }
+            ConnectionState::Lost { unanswered_since } => Some(unanswered_since),
+        }
+    }
+
+    /// Takes a pause of this process out of the peer's outage, since the peer could not be heard meanwhile.
+    pub(crate) fn discount_pause(&mut self, pause: Duration) {
+        if let Some(since) = &mut self.awaiting_since {
+            *since = self.progress.last_progress_at().max(*since) + pause;
+        }
+        match &mut self.connection {
+            ConnectionState::Unneeded => {}
+            ConnectionState::Open { heard_at } => *heard_at += pause,
+            ConnectionState::Lost { unanswered_since } => *unanswered_since += pause,
+        }
+    }
+
+    /// Whether a probe is due. The first one for a peer that is dialed on demand begins that peer's outage.
+    pub(crate) fn try_begin_probe(&mut self, now: Duration) -> bool {
+        if self.probed_at.is_some_and(|at| now < at + PROBE_INTERVAL) {
+            return false;
+        }
+        self.probed_at = Some(now);
+        if self.is_unneeded() {
+            self.record_lost(now);
+        }
+        true
     }
 
     /// Records a late look-up. Overlapping ones count once, so that a single pause does not mark a peer as always late.
@@ -74,8 +154,10 @@ impl PeerHealth {
     }
 }
 
-/// How long the wait of a failed request is remembered. A connection to a sleeping peer times out sooner.
-const FAILURE_COUNTS_FOR: Duration = Duration::from_secs(60);
+/// How often a connection is pinged.
+pub(crate) const PING_INTERVAL: Duration = Duration::from_secs(20);
+/// How often a peer that a client waits for is queried or dialed.
+pub const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 const LATE_IN_A_ROW: u8 = 3;
 
 #[cfg(test)]
@@ -84,29 +166,61 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    fn after_a_failed_request() -> PeerHealth {
+    fn connected() -> PeerHealth {
         let mut peer = PeerHealth::default();
+        peer.record_connected(Duration::ZERO);
+        peer
+    }
+
+    fn after_a_failed_request() -> PeerHealth {
+        let mut peer = connected();
         peer.expect_reply(SECOND);
         peer.stop_expecting(6 * SECOND, false);
         peer
     }
 
     #[test]
-    fn the_wait_of_a_failed_request_counts_for_the_next_one() {
+    fn an_outage_dates_from_the_first_unanswered_request_across_retries_and_a_disconnect() {
         let mut peer = after_a_failed_request();
         peer.expect_reply(10 * SECOND);
-        assert_eq!(peer.awaiting_since(10 * SECOND), Some(SECOND));
+        assert_eq!(peer.unanswered_since(), Some(SECOND));
+        peer.record_lost(16 * SECOND);
+        peer.stop_expecting(16 * SECOND, true);
+        assert!(peer.try_begin_probe(17 * SECOND));
+        assert_eq!(peer.unanswered_since(), Some(SECOND));
     }
 
     #[test]
-    fn any_reply_or_a_minute_ends_the_effect_of_a_failure() {
-        let mut peer = after_a_failed_request();
-        peer.record_reply_bytes(7 * SECOND, 1);
-        assert_eq!(peer.awaiting_since(7 * SECOND), None);
+    fn without_a_request_an_outage_dates_from_the_goodbye_or_the_first_missed_ping() {
+        for (closed_at, since) in [(5 * SECOND, 5 * SECOND), (70 * SECOND, PING_INTERVAL)] {
+            let mut peer = connected();
+            peer.record_lost(closed_at);
+            assert_eq!(peer.unanswered_since(), Some(since));
+        }
+    }
 
-        let mut peer = after_a_failed_request();
-        peer.expect_reply(66 * SECOND);
-        assert_eq!(peer.awaiting_since(66 * SECOND), Some(66 * SECOND));
+    #[test]
+    fn a_reply_a_ping_or_a_new_connection_ends_an_outage() {
+        let signs: [fn(&mut PeerHealth); 3] = [
+            |peer| peer.record_reply_bytes(7 * SECOND, 1),
+            |peer| peer.record_ping(SECOND),
+            |peer| peer.record_connected(7 * SECOND),
+        ];
+        for sign in signs {
+            let mut peer = after_a_failed_request();
+            sign(&mut peer);
+            assert!(peer.unanswered_since() >= Some(PING_INTERVAL));
+        }
+    }
+
+    #[test]
+    fn the_outage_of_a_peer_on_demand_begins_with_its_first_probe() {
+        let mut peer = PeerHealth::default();
+        assert_eq!(peer.unanswered_since(), None);
+        assert!(peer.try_begin_probe(100 * SECOND));
+        assert!(!peer.try_begin_probe(100 * SECOND + PROBE_INTERVAL / 2));
+        assert!(peer.try_begin_probe(100 * SECOND + PROBE_INTERVAL));
+        assert_eq!(peer.unanswered_since(), Some(100 * SECOND));
     }
 
     #[test]
@@ -115,9 +229,9 @@ mod tests {
         peer.expect_reply(SECOND);
         peer.expect_reply(SECOND);
         peer.stop_expecting(2 * SECOND, true);
-        assert_eq!(peer.awaiting_since(99 * SECOND), Some(2 * SECOND));
+        assert_eq!(peer.awaiting_since, Some(2 * SECOND));
         peer.stop_expecting(3 * SECOND, true);
-        assert_eq!(peer.awaiting_since(3 * SECOND), None);
+        assert_eq!(peer.awaiting_since, None);
     }
 
     #[test]

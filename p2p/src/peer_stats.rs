@@ -23,8 +23,6 @@ const QUEUE_TIME_MAX: Duration = Duration::from_secs(8);
 const SLOW_IN_FLIGHT_MIN: u64 = 128 << 10;
 /// Peers below this many bytes a second are assumed to share one slow physical line, such as this machine's uplink.
 const SHARED_LINE_RATE: u64 = 4 << 20;
-/// How long a peer that made no progress is avoided.
-pub const DEMOTED_FOR: Duration = Duration::from_secs(30);
 /// Duration of a peer's first ban.
 pub const BANNED_FOR: Duration = Duration::from_secs(600);
 /// Maximum ban duration. Each strike doubles the duration.
@@ -65,7 +63,6 @@ pub struct PeerSnapshot {
     pub(crate) score: u64,
     /// The *goodput*: the measured bytes per second while requests are in flight; 0 when unknown.
     pub(crate) goodput: u64,
-    pub(crate) demoted: bool,
     pub(crate) banned: bool,
     pub(crate) link: LinkProgress,
 }
@@ -99,7 +96,6 @@ struct PeerStats {
     /// Start and bytes of the goodput sample that is being taken.
     window_start: Duration,
     window_bytes: u64,
-    demoted_until: Option<Duration>,
     banned_until: Option<Duration>,
     strikes: u32,
     last_strike: Duration,
@@ -183,13 +179,6 @@ impl PeerTable {
             .any(|(_, peer)| peer == node || (yields_line && is_slow(peer)))
     }
 
-    /// Demotes the peer for [`DEMOTED_FOR`]. It is then used only for data that no other peer has.
-    pub fn demote(&mut self, now: Duration, node: NodeId) {
-        let peer = self.touch(node);
-        peer.demoted_until = Some(now + DEMOTED_FOR);
-        peer.goodput /= 2;
-    }
-
     /// Bans the peer and returns the duration, which grows with repeated strikes.
     pub fn ban(&mut self, now: Duration, node: NodeId) -> Duration {
         let peer = self.touch(node);
@@ -227,7 +216,6 @@ impl PeerTable {
             link: peer.link,
             score: peer.score(),
             goodput: peer.goodput,
-            demoted: peer.demoted_until.is_some_and(|until| until > now),
             banned: peer.banned_until.is_some_and(|until| until > now),
         }
     }

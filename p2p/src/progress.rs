@@ -113,6 +113,10 @@ impl LinkProgress {
         now.saturating_sub(since.max(self.last_progress_at) + self.delay(now))
     }
 
+    pub(crate) fn last_progress_at(&self) -> Duration {
+        self.last_progress_at
+    }
+
     pub(crate) fn has_delivered_since(&self, since: Duration) -> bool {
         self.quota_met_at > Some(since)
     }

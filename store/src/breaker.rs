@@ -82,12 +82,6 @@ impl CircuitBreaker {
         }
     }
 
-    /// Counts a failure that opens the breaker at once, for the longest pause.
-    pub fn trip(&mut self, now: Instant) {
-        self.count_failure(now);
-        self.open(now, self.policy.pause_max);
-    }
-
     fn count_failure(&mut self, now: Instant) {
         self.failures = self.failures.saturating_add(1);
         self.last_failure = Some(now);

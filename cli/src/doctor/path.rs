@@ -11,7 +11,7 @@ use std::path::Path;
 use std::{fs, mem};
 
 use attic_node_core::api::command_hints::{NodeLocation, ShellContext};
-use attic_node_core::api::diagnosis::{PathDiagnosis, PathOfferStatus, ServedPath};
+use attic_node_core::api::diagnosis::{MissReason, PathDiagnosis, PathOfferStatus, ServedPath};
 use attic_node_core::api::inspect::Severity::{Error, Notice};
 use attic_node_core::api::inspect::{Problem, Severity};
 use attic_node_core::api::own_builds::OnlyHereReason;
@@ -733,6 +733,11 @@ fn causes(what: &str, diagnoses: &[PathDiagnosis]) -> Vec<Problem> {
                 "Start a member that has `[s3]` and a current version. If one runs, its `status` says why it cannot. Or give this node `[s3]`.",
             ));
         }
+        found.extend(
+            diagnosis
+                .miss
+                .and_then(|reason| lookup_problem(what, reason)),
+        );
         if diagnosis.removed {
             found.push(history::removed_problem(what, diagnosis.expired));
         }
@@ -740,6 +745,35 @@ fn causes(what: &str, diagnoses: &[PathDiagnosis]) -> Vec<Problem> {
         problems.extend(found);
     }
     problems
+}
+
+/// Describes the reasons for a miss that concern no particular member.
+fn lookup_problem(what: &str, reason: MissReason) -> Option<Problem> {
+    let (title, hint) = match reason {
+        MissReason::Starting => (
+            format!("The node cannot look {what} up yet, because its cluster is starting"),
+            "Try again in a moment.",
+        ),
+        MissReason::Busy => (
+            format!("The node cannot look {what} up now, because too many lookups are running"),
+            "Try again in a moment.",
+        ),
+        MissReason::Indexing => (
+            format!("The bucket may have {what}, but the node is still indexing it"),
+            "Try again in a moment.",
+        ),
+        MissReason::Undelivered => (
+            format!("The cache lists {what}, but no member delivers it"),
+            "Push it again from a machine that has it.",
+        ),
+        MissReason::Unknown
+        | MissReason::NoReply
+        | MissReason::UpstreamUnreachable
+        | MissReason::Removed
+        | MissReason::HoldersUnreachable
+        | MissReason::BucketUnreachable => return None,
+    };
+    Some(Error.of(title, String::new(), hint))
 }
 
 fn is_source(diagnosis: &PathDiagnosis) -> bool {

@@ -18,6 +18,9 @@ use crate::api::pushers::PusherView;
 pub struct PathDiagnosis {
     /// Set if the node would serve it now.
     pub served: Option<ServedPath>,
+    /// Why the lookup has missed. `None` if the path is served, and from older nodes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub miss: Option<MissReason>,
     /// The members that store it in the cache, but are not connected.
     pub absent_holders: Vec<String>,
     /// The absent holders that are running, each with the reason why it cannot send paths.
@@ -49,6 +52,48 @@ pub struct PathDiagnosis {
     /// Set if the path, or one that it needs, is not safely stored on another machine yet. `?brief=true` leaves it out.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub only_here: Option<UnreplicatedBuilds>,
+}
+
+/// Why a lookup has not found a path or a NAR. If the sources have different reasons, the last in this list counts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum MissReason {
+    /// No source is known to have it. A path that the client may not see has this reason too.
+    Unknown,
+    /// A member has not replied in time, and might have it.
+    NoReply,
+    /// An upstream or a public cache has failed or not replied in time, and might have it.
+    UpstreamUnreachable,
+    /// It was removed from the cache, has expired, or is in quarantine.
+    Removed,
+    /// It was announced, but no member stores it any more, or its source has failed to deliver it.
+    Undelivered,
+    /// Too many lookups are running.
+    Busy,
+    /// The node's cluster has not started yet.
+    Starting,
+    /// The members that have it are out of reach.
+    HoldersUnreachable,
+    /// The bucket may have it, but this node has not finished indexing that.
+    Indexing,
+    /// The bucket has it, but neither this node nor a member in reach can read it from there.
+    BucketUnreachable,
+}
+
+impl MissReason {
+    /// The values of the metric's label, in the order of the variants.
+    pub(crate) const NAMES: [&str; 10] = [
+        "unknown",
+        "no-reply",
+        "upstream-unreachable",
+        "removed",
+        "undelivered",
+        "busy",
+        "starting",
+        "holders-unreachable",
+        "indexing",
+        "bucket-unreachable",
+    ];
 }
 
 /// A path that the node serves.

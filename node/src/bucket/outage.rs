@@ -42,6 +42,14 @@ impl OutageLog {
         }
     }
 
+    /// Returns how long the current outage has lasted, or zero if there is none.
+    pub(crate) fn duration(&self) -> Duration {
+        let outage = self.0.lock();
+        outage
+            .as_ref()
+            .map_or(Duration::ZERO, |outage| outage.started_at.elapsed())
+    }
+
     pub(crate) fn record_success(&self, bucket: &str, access: BucketAccessKind) {
         let is_ended =
             |outage: &mut OngoingOutage| access == BucketAccessKind::Write || !outage.writes_fail;

@@ -3,6 +3,7 @@
 //! [`request`] has a type for each request, and [`call`] sends it. [`query`], [`nix_store_query`] and [`path_version`]
 //! define the wire format. [`member_list`] tells the network whom to dial, [`addresses`] and [`peer_exchange`] find out
 //! where, [`port`] chooses this node's own port, and [`names`] remembers the members' display names.
+//! [`reachability`] tells which members respond, and tries to regain those that do not.
 
 pub(crate) mod addresses;
 pub(crate) mod call;
@@ -14,4 +15,5 @@ pub(crate) mod path_version;
 pub(crate) mod peer_exchange;
 pub(crate) mod port;
 pub(crate) mod query;
+pub(crate) mod reachability;
 pub(crate) mod request;

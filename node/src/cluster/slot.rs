@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use attic_p2p::link::OUTAGE_MAX;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 
@@ -13,8 +14,7 @@ use crate::api::failure::Failure;
 pub(crate) struct ClusterSlot<T>(watch::Sender<ClusterPhase<T>>);
 
 enum ClusterPhase<T> {
-    /// The node already serves requests, but does not know yet whether it is in a cluster. Requests wait for the
-    /// result until this deadline.
+    /// The node has served requests since this time, but does not know yet whether it is in a cluster.
     Starting(Instant),
     Started(Option<T>),
 }
@@ -35,29 +35,34 @@ impl<T: Clone> ClusterSlot<T> {
 
     /// Works like `get`, but in the first seconds after startup it waits until `set` is called.
     pub(crate) async fn get_once_started(&self) -> Option<T> {
-        if let Some(deadline) = self.starting_until() {
+        if let Some(since) = self.starting_since() {
             let mut state = self.0.subscribe();
             let started = state.wait_for(|state| matches!(state, ClusterPhase::Started(_)));
-            let _ = timeout_at(deadline, started).await;
+            let _ = timeout_at(since + START_WAIT_MAX, started).await;
         }
         self.get()
     }
 
     pub(crate) fn is_starting(&self) -> bool {
-        self.starting_until().is_some()
+        self.starting_since().is_some()
     }
 
-    fn starting_until(&self) -> Option<Instant> {
+    /// Returns whether the cluster is starting, and Nix should still wait for it as for a source that is out of reach.
+    pub(crate) fn is_awaited(&self) -> bool {
+        let since = self.starting_since();
+        since.is_some_and(|since| since.elapsed() < OUTAGE_MAX)
+    }
+
+    fn starting_since(&self) -> Option<Instant> {
         match *self.0.borrow() {
-            ClusterPhase::Starting(deadline) => Some(deadline),
+            ClusterPhase::Starting(since) => Some(since),
             ClusterPhase::Started(_) => None,
         }
     }
 
     /// Begins the startup phase, in which `get_once_started` waits. It must be called only once, before `set`.
     pub(crate) fn set_starting(&self) {
-        let deadline = Instant::now() + START_WAIT_MAX;
-        self.0.send_replace(ClusterPhase::Starting(deadline));
+        self.0.send_replace(ClusterPhase::Starting(Instant::now()));
     }
 
     /// Replaces the component, ends the startup phase, and returns the previous component.
@@ -73,5 +78,5 @@ pub(crate) fn no_cluster_failure() -> Failure {
     Failure::new(ErrorKind::NoCluster, "this node is in no cluster")
 }
 
-/// A slow start must not delay Nix. After this time, a path that is not stored locally is reported as a miss.
+/// After this time of a slow start, commands go on without the cluster, and lookups try the other sources.
 const START_WAIT_MAX: Duration = Duration::from_secs(8);

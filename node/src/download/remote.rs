@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use attic_p2p::ids::NodeId;
+use attic_p2p::link::Reachability;
 use futures::future::BoxFuture;
 
 use crate::download::active::Download;
@@ -41,7 +42,16 @@ pub(crate) trait RemoteNar: Send + Sync {
         Box::pin(async { None })
     }
 
-    /// Tells the source that a client has waited in vain for the first bytes.
+    /// Returns whether any of the machines that would send the NAR responds, or is worth waiting for. A transfer goes
+    /// on through an outage until they are given up.
+    fn reachability(&self) -> Reachability {
+        Reachability::Reachable
+    }
+
+    /// Finds out in the background whether those machines are there, and tries to reconnect to them.
+    fn probe(&self) {}
+
+    /// Tells the source that its transfer has failed, so that it stops offering a NAR that it does not have.
     fn report_unavailable(&self) {}
 }
 

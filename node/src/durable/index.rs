@@ -21,7 +21,7 @@ use crate::bucket::ReadError;
 use crate::bucket::outage::BucketAccessKind;
 use crate::cluster::directory::events::ClusterEvent;
 use crate::cluster::network::context::ClusterContext;
-use crate::durable::journal_logs::{JournalLogReader, LogUpdateSource};
+use crate::durable::journal_logs::{JournalLogReader, KEEPERS_CONNECT_WITHIN, LogUpdateSource};
 use crate::durable::lost_paths::LostPathDetector;
 use crate::durable::write_behind::BucketUploader;
 use crate::sys::worker::Worker;
@@ -56,6 +56,30 @@ impl BucketIndexer {
             poll_at: Instant::now(),
             failures: 0,
         }
+    }
+
+    /// Returns how much longer a CI job can do without an index, because it is still connecting to the members, or
+    /// because they bring it the logs and read the bucket for it. `None` means that it needs the index now.
+    fn deferral(&self) -> Option<Duration> {
+        let BucketUploader {
+            bucket, context, ..
+        } = &*self.writer;
+        if !bucket.is_index_deferred() || context.is_keeper() {
+            return None;
+        }
+        let has_peers = !context.network.peer_ids().is_empty();
+        let is_catching_up =
+            has_peers && !context.view.has_caught_up() && !self.writer.paths.finder.has_synced();
+        if is_catching_up || self.refresh_at.elapsed() < KEEPERS_CONNECT_WITHIN {
+            return Some(KEEPERS_CONNECT_WITHIN / 10);
+        }
+        if LogUpdateSource::current(context) == LogUpdateSource::Bucket
+            || context.connected_keepers().is_empty()
+        {
+            return None;
+        }
+        bucket.has_read_journals.store(true, Ordering::Release);
+        Some(POLL_EVERY)
     }
 
     /// Refreshes the index, and reads some log segments. Returns whether the journals have more segments to read.
@@ -118,6 +142,12 @@ impl Worker for BucketIndexer {
     }
 
     async fn step(&mut self) -> Result<Duration, Infallible> {
+        if let Some(pause) = self.deferral() {
+            return Ok(pause);
+        }
+        if self.writer.bucket.is_index_deferred() {
+            self.writer.bucket.request_index();
+        }
         let mut pause = POLL_EVERY;
         let is_poll_due = self.poll_at <= Instant::now()
             && LogUpdateSource::current(&self.writer.context) == LogUpdateSource::Bucket;
@@ -163,8 +193,8 @@ impl Worker for BucketIndexer {
     }
 
     async fn woken(&mut self) {
-        // Until the first listing succeeds, `step` retries on its own schedule.
-        if self.listed_at.is_none() {
+        // If the first listing fails, `step` retries it on its own schedule.
+        if self.listed_at.is_none() && self.failures > 0 {
             return std::future::pending().await;
         }
         self.writer.bucket.refresh_due.notified().await;

@@ -220,4 +220,4 @@ impl JournalLogReader {
 const POSITIONS_FILE: &str = "bucket/log-positions";
 const SAVE_EVERY: Duration = Duration::from_secs(10);
 /// How long after startup the keepers are awaited. It leaves time to read the journals before clients need responses.
-const KEEPERS_CONNECT_WITHIN: Duration = Duration::from_millis(500);
+pub(super) const KEEPERS_CONNECT_WITHIN: Duration = Duration::from_millis(500);

@@ -289,7 +289,7 @@ impl RequestLink {
         self.routes.lock().is_closed
     }
 
-    /// Makes [`RequestLink::run`] end with [`LinkError::Stuck`], so that a new link opens only after a backoff.
+    /// Makes [`RequestLink::run`] end with [`LinkError::Stuck`].
     pub(crate) fn close(&self) {
         self.closing.notify_one();
     }

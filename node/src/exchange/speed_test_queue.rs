@@ -1,8 +1,8 @@
-//! A queue of the *neighbours* (members on the same local network) that fetch paths from this node which a public
-//! cache, such as cache.nixos.org, has too. Each of them measures whether that cache would be faster.
+//! A queue of the *neighbours* (members on the same local network) that fetch from this node, and wonder whether a
+//! public cache or a member on Wi-Fi would be faster. Its length tells them how many share this node's bandwidth.
 //!
-//! The neighbours share one internet line, so simultaneous tests would distort each other, and they take turns. Each of
-//! them repeatedly queries its position in this queue, which tells it when its turn comes.
+//! The neighbours also share one internet line, so simultaneous tests of a public cache would distort each other. They
+//! take turns, in the order of this queue.
 
 use std::time::{Duration, Instant};
 

@@ -23,6 +23,7 @@ use hyper::http::request::Parts;
 use hyper::{Method, Response, StatusCode};
 
 use crate::api::ErrorKind;
+use crate::api::diagnosis::MissReason;
 use crate::api::failure::Failure;
 use crate::caches::Cache;
 use crate::caches::nar_file::{NarFileName, NarSuffix};
@@ -35,8 +36,9 @@ use crate::http::headers::{NAR_TYPE, client_has_etag, etag, object_response};
 use crate::http::recompress::recompressed_response;
 use crate::http::state::HttpServer;
 use crate::http::stored_nar::{MidResponseRepair, StoredNarReader, read_stored};
-use crate::metrics::Origin;
-use crate::resolve::{EarlyDownload, NarQuery, ResolvedNar};
+use crate::metrics::{Origin, Route};
+use crate::resolve::nar::{NarSearch, ResolvedNar};
+use crate::resolve::{EarlyDownload, Miss, NarQuery};
 use crate::service::savings::TrackedFetch;
 use crate::sys::clock::unix_now;
 use crate::sys::task::blocking;
@@ -62,10 +64,12 @@ pub(crate) async fn get(
         path: target.path,
         head,
     };
-    request.respond().await.unwrap_or_else(not_found)
+    request.respond().await.unwrap_or_else(|reason| {
+        server.record_miss(Route::Nar, &cache, target.path, reason);
+        not_found()
+    })
 }
 
-/// A request for a NAR. Its methods return `None` for a 404.
 struct NarRequest<'a> {
     server: &'a Arc<HttpServer>,
     cache: &'a Arc<Cache>,
@@ -76,25 +80,26 @@ struct NarRequest<'a> {
 
 impl NarRequest<'_> {
     /// Serves the NAR from the store, or else from a source. A damaged local copy also falls back to a source.
-    async fn respond(&self) -> Option<Response<Body>> {
+    async fn respond(&self) -> Result<Response<Body>, MissReason> {
         let server = self.server;
         let needs_body = self.head.method != Method::HEAD;
         let mut prefetch = self.notify_fetch_ahead();
         let downloads = &server.services.resolver.downloads;
         let before = downloads.generation();
-        let served = match self.find_stored().await.ok()? {
+        let served = match self.find_stored().await? {
             Some(served) => served,
             None => {
-                if let Some(response) = self.serve_from_source(prefetch.take()).await {
-                    return Some(response);
-                }
+                let reason = match self.serve_from_source(prefetch.take()).await {
+                    Ok(response) => return Ok(response),
+                    Err(reason) => reason,
+                };
                 // `generation` counts ended downloads. If one has ended since `before`, it may have stored this NAR.
                 let nar = NarHash::from_bytes(self.file.hash);
                 let is_this_nar = |spec: &DownloadSpec| spec.key.nar == nar;
                 if !downloads.may_be_stored_since(before, is_this_nar).await {
-                    return None;
+                    return Err(reason);
                 }
-                self.find_stored().await.ok()??
+                self.find_stored().await?.ok_or(reason)?
             }
         };
         let nar = served.nar_hash;
@@ -106,19 +111,20 @@ impl NarRequest<'_> {
             FileEncoding::Stored(encoding) => {
                 match self.serve_stored(&served, encoding, origin).await {
                     None => self.serve_from_source(prefetch).await,
-                    response => response,
+                    Some(response) => Ok(response),
                 }
             }
             FileEncoding::Recompressed(_) if !needs_body => {
-                Some(self.base_response(&served, served.len))
+                Ok(self.base_response(&served, served.len))
             }
             FileEncoding::Recompressed(to) => {
-                recompressed_response(server, self.cache, nar, to).await
+                let response = recompressed_response(server, self.cache, nar, to).await;
+                response.ok_or(MissReason::Undelivered)
             }
         }
     }
 
-    async fn find_stored(&self) -> Result<Option<ServedFile>, StoreError> {
+    async fn find_stored(&self) -> Result<Option<ServedFile>, MissReason> {
         let cache = Arc::clone(self.cache);
         let file = self.file;
         let needs_body = self.head.method != Method::HEAD;
@@ -130,7 +136,7 @@ impl NarRequest<'_> {
             }
             Ok(served)
         });
-        served.await
+        served.await.map_err(|_| MissReason::Undelivered)
     }
 
     /// Reports this request to the session that prefetches for the client. Returns its download of this NAR, if any.
@@ -236,11 +242,14 @@ impl NarRequest<'_> {
 
     /// Serves a NAR that is missing or damaged locally, if the file name is one that this node's narinfos use.
     /// Dropping the future or the response detaches this client from the download.
-    async fn serve_from_source(&self, prefetch: Option<EarlyDownload>) -> Option<Response<Body>> {
+    async fn serve_from_source(
+        &self,
+        prefetch: Option<EarlyDownload>,
+    ) -> Result<Response<Body>, MissReason> {
         let encoding = match self.file.suffix {
             NarSuffix::Zstd => NarEncoding::Frames,
             NarSuffix::Plain => NarEncoding::Plain,
-            NarSuffix::Xz | NarSuffix::Bzip2 | NarSuffix::Br => return None,
+            NarSuffix::Xz | NarSuffix::Bzip2 | NarSuffix::Br => return Err(MissReason::Unknown),
         };
         let cache = Arc::clone(self.cache);
         let nar = NarHash::from_bytes(self.file.hash);
@@ -264,23 +273,29 @@ impl NarRequest<'_> {
         let resolver = &self.server.services.resolver;
         // This machine's Nix store may be a source too, but not for the local Nix, which asks only to repair that copy.
         let own = own_path_policy(self.head);
-        match resolver.resolve_nar(&query, own, prefetch, select).await? {
-            ResolvedNar::Remote((response, ..), None) => Some(response),
-            ResolvedNar::Remote((response, len, fetch), Some(reader)) => Some(
-                response
-                    .map(|_| Body::nar(self.server, NarBodyReader::Download(reader), len, fetch)),
-            ),
+        let mut search = NarSearch::new(resolver, &query, own, select);
+        // Nix sends `HEAD` only to see whether it must upload a NAR, and a push does not wait.
+        let resolved = if self.head.method == Method::HEAD {
+            search.search_once().await
+        } else {
+            search.hold(prefetch).await
+        };
+        match resolved.map_err(Miss::reason)? {
+            ResolvedNar::Remote((response, ..), None) => Ok(response),
+            ResolvedNar::Remote((response, len, fetch), Some(reader)) => Ok(response
+                .map(|_| Body::nar(self.server, NarBodyReader::Download(reader), len, fetch))),
             ResolvedNar::Busy => {
-                Some(Failure::new(ErrorKind::Busy, "too many downloads").into_text())
+                Ok(Failure::new(ErrorKind::Busy, "too many downloads").into_text())
             }
             // The NAR has reached the store meanwhile. `handle` protects it from garbage collection.
             ResolvedNar::Stored(handle) => {
                 let store = self.server.local.store.clone();
                 let file = self.file;
-                let served =
-                    blocking(move || find_served_file(&store, &query.cache, &file, true)).await;
-                self.serve_stored(&served.ok()??, encoding, handle.spec.key.origin)
-                    .await
+                let cache = Arc::clone(self.cache);
+                let served = blocking(move || find_served_file(&store, &cache, &file, true)).await;
+                let served = served.ok().flatten().ok_or(MissReason::Undelivered)?;
+                let response = self.serve_stored(&served, encoding, handle.spec.key.origin);
+                response.await.ok_or(MissReason::Undelivered)
             }
         }
     }

@@ -10,7 +10,9 @@ use attic_store::{FileHash, NarInfo, PathInfo, StoreError, StorePathHash};
 use hyper::header::{AUTHORIZATION, HeaderMap, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{Method, Request, Response, StatusCode};
+use tokio::time::{sleep, timeout};
 
+use crate::api::diagnosis::MissReason;
 use crate::caches::Cache;
 use crate::caches::nar_file::{NarFileName, NarSuffix};
 use crate::caches::narinfo_memory::NarinfoText;
@@ -23,7 +25,8 @@ use crate::http::state::HttpServer;
 use crate::http::target::{CacheObject, RequestTarget};
 use crate::http::{SocketKind, check_request};
 use crate::metrics::{Origin, Route};
-use crate::resolve::OwnNixStoreUse;
+use crate::resolve::hold::{NARINFO_HOLD_MAX, RETRY_EVERY};
+use crate::resolve::{Miss, OwnNixStoreUse};
 use crate::sys::clock::unix_now;
 
 /// Fast path for a cached narinfo of a public cache; `None` otherwise.
@@ -57,31 +60,61 @@ pub(crate) fn from_memory<B>(
     Some(response)
 }
 
-/// Serves a narinfo from the local store, or else from a source: a member, the bucket or an upstream.
+/// Serves a narinfo from the local store, or else from a source: a member, the bucket or an upstream. The request is
+/// held while the answer is "not yet".
 pub(crate) async fn get(
     server: &Arc<HttpServer>,
     cache: Arc<Cache>,
     hash: StorePathHash,
     head: &Parts,
 ) -> Response<Body> {
+    let mut reason = MissReason::NoReply;
+    let hold = async {
+        loop {
+            let miss = match find(server, &cache, hash, head).await {
+                Ok(response) => return Some(response),
+                Err(miss) => miss,
+            };
+            reason = miss.reason();
+            // Nix sends `HEAD` only to see whether it must upload a path, and a push does not wait.
+            if !matches!(miss, Miss::NotYet(_)) || head.method == Method::HEAD {
+                return None;
+            }
+            sleep(RETRY_EVERY).await;
+        }
+    };
+    if let Ok(Some(response)) = timeout(NARINFO_HOLD_MAX, hold).await {
+        return response;
+    }
+    server.local.metrics.narinfo_misses.inc();
+    server.record_miss(Route::Narinfo, &cache, Some(hash), reason);
+    not_found()
+}
+
+async fn find(
+    server: &Arc<HttpServer>,
+    cache: &Arc<Cache>,
+    hash: StorePathHash,
+    head: &Parts,
+) -> Result<Response<Body>, Miss> {
     let downloads = &server.services.resolver.downloads;
     let mark = downloads.generation();
-    if let Some(response) = from_store(server, &cache, hash, head).await {
-        return response;
+    if let Some(response) = from_store(server, cache, hash, head).await {
+        return Ok(response);
     }
-    if let Some(response) = from_source(server, &cache, &hash, head).await {
-        return response;
-    }
+    let miss = match from_source(server, cache, &hash, head).await {
+        Ok(response) => return Ok(response),
+        Err(miss) => miss,
+    };
     // A finished download may reach the store after `mark`, and so have escaped both lookups. `keep_as` has the cache
     // and the path under which a download is stored.
     let has_path = |spec: &DownloadSpec| spec.keep_as.is_some_and(|(_, path)| path == hash);
     if downloads.may_be_stored_since(mark, has_path).await
-        && let Some(response) = from_store(server, &cache, hash, head).await
+        && let Some(response) = from_store(server, cache, hash, head).await
     {
-        return response;
+        return Ok(response);
     }
-    server.local.metrics.narinfo_misses.inc();
-    not_found()
+    Err(miss)
 }
 
 async fn from_store(
@@ -107,7 +140,7 @@ async fn from_source(
     cache: &Arc<Cache>,
     hash: &StorePathHash,
     head: &Parts,
-) -> Option<Response<Body>> {
+) -> Result<Response<Body>, Miss> {
     let may_push = || server.rights(&head.headers, cache.name.as_str()).push;
     // `own` tells whether the paths in this machine's own Nix store are served to this client or hidden from it.
     let own = match own_path_policy(head) {
@@ -153,7 +186,7 @@ async fn from_source(
         server.services.upstream_downloads.start(cache, path);
     }
     let rendered = NarinfoText::new(narinfo.print(&cache.settings.store_dir));
-    Some(respond(server, cache, &rendered, &head.headers, origin))
+    Ok(respond(server, cache, &rendered, &head.headers, origin))
 }
 
 /// Renders the narinfo of a stored path. Clients without zstd are rare, so their variant is not cached.

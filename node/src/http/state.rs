@@ -3,13 +3,15 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use attic_store::{BLOCK_LEN, Store, StoreError};
+use attic_store::{BLOCK_LEN, Store, StoreError, StorePathHash};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
+use crate::api::diagnosis::MissReason;
+use crate::caches::Cache;
 use crate::http::host::AllowedHosts;
 use crate::http::refused::FullDiskRefusals;
 use crate::local::LocalNode;
-use crate::metrics::Origin;
+use crate::metrics::{Origin, Route};
 use crate::service::Services;
 use crate::sys::task::blocking;
 
@@ -50,6 +52,26 @@ impl HttpServer {
             recompressions: Arc::new(Semaphore::new(RECOMPRESSIONS_MAX)),
             proofs: Semaphore::new(config.store.threads),
         })
+    }
+
+    /// Counts and logs a 404. Nix looks private paths up in public caches too, so the path is named only if there are none.
+    pub(crate) fn record_miss(
+        &self,
+        route: Route,
+        cache: &Cache,
+        path: Option<StorePathHash>,
+        reason: MissReason,
+    ) {
+        self.local.metrics.misses(reason).inc();
+        let public_path = || {
+            let is_public = cache.settings.public && !self.local.privacy.has_private_history();
+            if is_public {
+                path.map(tracing::field::display)
+            } else {
+                None
+            }
+        };
+        tracing::debug!(route = route.name(), cache = %cache.name, path = public_path(), ?reason, "miss");
     }
 
     /// Returns how many bytes a NAR response may read from the store as its next *block*. The length shrinks with the

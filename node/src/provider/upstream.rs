@@ -89,7 +89,7 @@ impl UpstreamProvider {
         let Ok(found) = timeout_at(deadline, self.upstreams.path_with_nar(&query)).await else {
             return Some(NarPartReply::Chunks(Vec::new()));
         };
-        let nar = found?.nar;
+        let nar = found.ok()?.nar;
         let publisher = self.local.publisher.clone();
         let cache = Arc::clone(&query.cache);
         let stored = move || {

@@ -233,6 +233,9 @@ impl Cluster {
         // A CI job's node avoids storing downloads: it has little disk, and is gone before a member requests a copy.
         let is_job = cluster.members.files.is_temporary();
         resolver.downloads.set_ci_job(is_job);
+        if is_job && let Some(bucket) = cluster.bucket() {
+            bucket.defer_index();
+        }
         cluster.start_jobs();
         Ok((cluster, started.reactor_queues))
     }

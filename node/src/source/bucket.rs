@@ -10,21 +10,27 @@
 //! The bucket has no transfer of its own. It joins the peers' transfer as one more holder,
 //! [`BUCKET`](crate::bucket::chunks::BUCKET), which replies to the same requests from its packs.
 //!
-//! A node that has no bucket, or cannot reach it, uses a *delegate*: a member that reads the bucket for it. The node
-//! does so only for a path that a member has *announced* in a signed record, so an ordinary miss costs no request.
+//! A node that has no bucket, cannot reach it or has not indexed it uses a *delegate*: a member that reads the bucket
+//! for it. It does so only for a path that a member has announced, so an ordinary miss costs no request.
 
 use std::sync::Arc;
 
+use attic_p2p::link::Reachability;
 use attic_p2p::record::PathRecord;
 use attic_store::StorePathHash;
+use tokio::time::timeout;
 
+use crate::api::diagnosis::MissReason;
 use crate::bucket::SharedBucket;
 use crate::caches::Cache;
+use crate::cluster::directory::provenance::is_publicly_signed;
 use crate::cluster::requests::finder::PathFinder;
 use crate::exchange::announced::AnnouncedNar;
 use crate::metrics::Origin;
 use crate::source::cluster_path::ClusterPathFetcher;
+use crate::source::miss::Miss;
 use crate::source::{LookupFuture, NarQuery, PathSource, SearchScope};
+use crate::sys::task::blocking;
 
 /// Finds for the resolver the announced paths whose NAR the bucket can deliver, directly or through a delegate.
 pub(crate) struct BucketSource {
@@ -36,9 +42,11 @@ pub(crate) struct BucketSource {
 impl PathSource for BucketSource {
     fn find_path<'a>(&'a self, cache: &'a Arc<Cache>, hash: StorePathHash) -> LookupFuture<'a> {
         Box::pin(async move {
-            let record = self.finder.find_announced(cache.settings.shared_as?, hash);
-            let record = self.if_in_bucket(record.await?).await?;
-            Some(self.paths.remote(cache, record, Origin::S3).await)
+            let id = cache.settings.shared_as.ok_or(Miss::UNKNOWN)?;
+            let record = self.finder.find_announced(id, hash).await;
+            let record = record.ok_or(Miss::UNKNOWN)?;
+            self.check_deliverable(cache, &record).await?;
+            Ok(self.paths.remote(cache, record, Origin::S3).await)
         })
     }
 
@@ -46,29 +54,81 @@ impl PathSource for BucketSource {
         Box::pin(async move {
             // The first pass covers all that the bucket has, so a wider search has nothing to add.
             if scope != SearchScope::Likely {
-                return None;
+                return Err(Miss::UNKNOWN);
             }
-            let id = query.cache.settings.shared_as?;
-            let record = self.finder.find_nar(id, query.nar, query.path).await?;
-            let record = self.if_in_bucket(record).await?;
-            Some(self.paths.announced_path(&query.cache, record, Origin::S3))
+            let id = query.cache.settings.shared_as.ok_or(Miss::UNKNOWN)?;
+            let record = self.finder.find_nar(id, query.nar, query.path).await;
+            let record = record.ok_or(Miss::UNKNOWN)?;
+            self.check_deliverable(&query.cache, &record).await?;
+            Ok(self.paths.announced_path(&query.cache, record, Origin::S3))
         })
     }
 }
 
 impl BucketSource {
-    async fn if_in_bucket(&self, record: Arc<PathRecord>) -> Option<Arc<PathRecord>> {
+    async fn check_deliverable(&self, cache: &Cache, record: &PathRecord) -> Result<(), Miss> {
         let context = &self.finder.context;
-        let deadline = self.finder.deadline;
-        let is_there = match &self.bucket {
-            Some(bucket) if bucket.is_reachable() => {
-                bucket.can_deliver(record.manifest, deadline).await
+        let is_public = || is_publicly_signed(&context.local, cache, &record.info);
+        let Some(bucket) = self.bucket.as_ref().filter(|bucket| bucket.is_reachable()) else {
+            // The state is taken before the request too, since a member may return in between.
+            let was_awaited = self.is_any_reader_awaited(record);
+            if self.has_delegate(record).await {
+                return Ok(());
             }
-            Some(_) | None => context
-                .find_bucket_delegate(&AnnouncedNar::of(&record))
-                .await
-                .is_some(),
+            if !self.is_durable(record).await {
+                return Err(Miss::UNKNOWN);
+            }
+            context.probe(&context.bucket_readers(record.cache));
+            let mut best = self
+                .bucket
+                .as_ref()
+                .map_or(Reachability::GivenUp, |bucket| {
+                    bucket.request_index();
+                    bucket.reachability()
+                });
+            if was_awaited || self.is_any_reader_awaited(record) {
+                best = Reachability::Awaited;
+            }
+            return Err(Miss::outage(MissReason::BucketUnreachable, best, is_public));
         };
-        is_there.then_some(record)
+        let manifest = record.manifest;
+        if !bucket.is_indexed() {
+            let is_known = !bucket.is_index_deferred()
+                && bucket.blocking(move |bucket| bucket.has(&manifest)).await;
+            if is_known || self.has_delegate(record).await {
+                return Ok(());
+            }
+            bucket.request_index();
+        }
+        match timeout(self.finder.deadline, bucket.has_after_refresh(manifest)).await {
+            Ok(true) => Ok(()),
+            Err(_) if !bucket.is_indexed() || self.is_durable(record).await => Err(Miss::outage(
+                MissReason::Indexing,
+                Reachability::Awaited,
+                is_public,
+            )),
+            Ok(false) | Err(_) => Err(Miss::UNKNOWN),
+        }
+    }
+
+    async fn has_delegate(&self, record: &PathRecord) -> bool {
+        let nar = AnnouncedNar::of(record);
+        self.finder
+            .context
+            .find_bucket_delegate(&nar)
+            .await
+            .is_some()
+    }
+
+    fn is_any_reader_awaited(&self, record: &PathRecord) -> bool {
+        let context = &self.finder.context;
+        context.is_any_awaited(&context.bucket_readers(record.cache))
+    }
+
+    async fn is_durable(&self, record: &PathRecord) -> bool {
+        let view = self.finder.context.view.clone();
+        let cache = record.cache;
+        let hash = *record.info.path.hash();
+        blocking(move || view.may_be_durable(cache, hash)).await
     }
 }

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use attic_p2p::ids::NodeId;
+use attic_p2p::link::Reachability;
 use attic_p2p::record::PathRecord;
 use futures::future::BoxFuture;
 use tokio::sync::Semaphore;
@@ -63,6 +64,7 @@ impl ClusterPathFetcher {
                 paths: Arc::clone(self),
                 cache: Arc::clone(cache),
                 record,
+                origin,
                 used_at: unix_now(),
             }),
             is_confirmed: true,
@@ -85,6 +87,7 @@ impl ClusterPathFetcher {
                 at => at.min(unix_now()),
             },
             record,
+            origin: Origin::Peer,
         })
     }
 
@@ -105,7 +108,19 @@ struct ClusterNar {
     paths: Arc<ClusterPathFetcher>,
     cache: Arc<Cache>,
     record: Arc<PathRecord>,
+    origin: Origin,
     used_at: u64,
+}
+
+impl ClusterNar {
+    /// Returns the members that may send the NAR, from their own store or from the bucket.
+    fn senders(&self) -> Vec<NodeId> {
+        let mut nodes = self.paths.finder.all_holders(&self.record.info.nar_hash);
+        if self.origin == Origin::S3 {
+            nodes.extend(self.paths.context.bucket_readers(self.record.cache));
+        }
+        nodes
+    }
 }
 
 impl RemoteNar for ClusterNar {
@@ -153,8 +168,30 @@ impl RemoteNar for ClusterNar {
         })
     }
 
+    fn reachability(&self) -> Reachability {
+        let context = &self.paths.context;
+        let mut best = Reachability::GivenUp;
+        if self.origin == Origin::S3
+            && let Some(bucket) = context.view.bucket.get()
+        {
+            best = bucket.reachability();
+        }
+        if best == Reachability::Reachable {
+            return best;
+        }
+        match &self.senders()[..] {
+            // The NAR may still come from a member that has not announced it yet.
+            [] if self.origin == Origin::Peer => Reachability::Reachable,
+            senders => best.min(context.best_reachability(senders)),
+        }
+    }
+
+    fn probe(&self) {
+        self.paths.context.probe(&self.senders());
+    }
+
     fn report_unavailable(&self) {
         let nar = &self.record.info.nar_hash;
-        self.paths.finder.mark_holders_unresponsive(nar);
+        self.paths.finder.mark_undelivered(nar);
     }
 }

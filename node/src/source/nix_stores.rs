@@ -10,6 +10,7 @@
 //! most [`MEMBERS_MAX`] members whose filter has the path. NARs are kept only with `nix-store.keep-copies`, and this
 //! source is off without `nix-store.take`. A member is *silent* while a reply is overdue, and lookups then skip it.
 
+use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -17,6 +18,7 @@ use std::sync::atomic::AtomicUsize;
 use std::time::{Duration, Instant};
 
 use attic_p2p::ids::{CacheId, NodeId};
+use attic_p2p::link::Reachability;
 use attic_p2p::placement::rank;
 use attic_store::{NarHash, PathInfo, StorePathHash};
 use futures::StreamExt;
@@ -26,9 +28,10 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
+use crate::api::diagnosis::MissReason;
 use crate::caches::Cache;
 use crate::caches::publish::PathArrival;
-use crate::cluster::directory::view::DirectoryView;
+use crate::cluster::directory::view::PathKey;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::requests::nix_store_access::{is_barred_from_stores, store_audience};
 use crate::cluster::requests::startup_sync::StartupSync;
@@ -40,6 +43,7 @@ use crate::exchange::ChunkExchange;
 use crate::local::LocalNode;
 use crate::metrics::Origin;
 use crate::nix_store::checks::CheckLevel;
+use crate::source::miss::Miss;
 use crate::source::nix_stores::bases::DeltaBaseFinder;
 use crate::source::nix_stores::link::MemberStoreLink;
 use crate::source::nix_stores::member::MemberStore;
@@ -75,9 +79,16 @@ pub(crate) struct NixStoreSource {
     late_pieces: Arc<AtomicUsize>,
     /// The paths that a member has just built, and that may still be missing from its filter.
     expected: Mutex<ExpiringMap<StorePathHash, NodeId>>,
-    /// The members that were queried for each served narinfo, so that they can be redialed when Nix requests the NAR.
-    /// Only a large cluster needs this, because it dials members on demand and may have disconnected them by then.
-    offered_by: Mutex<ExpiringMap<StorePathHash, Vec<NodeId>>>,
+    offers: Mutex<ExpiringMap<StorePathHash, ConfirmedOffer>>,
+}
+
+/// The knowledge that a path is in a member's Nix store, which a match in a filter is not. Nix remembers the narinfo,
+/// and may request the NAR while these members are out of reach.
+#[derive(Clone, Default)]
+struct ConfirmedOffer {
+    /// The members that were queried for the narinfo, and have not denied having the path.
+    sharers: Vec<NodeId>,
+    is_publicly_signed: bool,
 }
 
 impl PathSource for NixStoreSource {
@@ -93,12 +104,11 @@ impl PathSource for NixStoreSource {
     fn find_nar<'a>(&'a self, query: &'a NarQuery, scope: SearchScope) -> LookupFuture<'a> {
         Box::pin(async move {
             if query.encoding != NarEncoding::Plain {
-                return None;
+                return Err(Miss::UNKNOWN);
             }
-            let hash = query.path?;
+            let hash = query.named_path()?;
             if scope == SearchScope::LastResort {
-                let sharers = self.offered_by.lock().find(&hash, Instant::now()).cloned();
-                let sharers = sharers.unwrap_or_default();
+                let sharers = self.confirmed_offer(&hash).sharers;
                 let network = &self.context.network;
                 // `reach` connects to any one node of a slice, so each sharer gets its own call.
                 join_all(sharers.chunks(1).map(|sharer| network.reach(sharer))).await;
@@ -126,7 +136,7 @@ impl NixStoreSource {
             members: Mutex::default(),
             sync: StartupSync(has_synced),
             late_pieces: Arc::default(),
-            offered_by: Mutex::new(expiring_map(OFFERED_FOR, OFFERED_MAX)),
+            offers: Mutex::new(expiring_map(OFFERED_FOR, OFFERED_MAX)),
             expected: Mutex::new(expiring_map(EXPECTED_FOR, EXPECTED_MAX)),
         });
         stores.tasks.spawn(Arc::clone(&stores).sync(peer_sync, end));
@@ -186,6 +196,36 @@ impl NixStoreSource {
         Some(sharer.link.lookup_timeout() * 2 / 3)
     }
 
+    /// Returns whether a member whose filter has the path would be faster than the `holders`, which store it in their
+    /// caches: they are all slow, and it is nearer than each, or as near and has not proved slow too.
+    pub(crate) fn outruns(&self, cache: CacheId, hash: &StorePathHash, holders: &[NodeId]) -> bool {
+        if holders.is_empty() || !holders.iter().all(|node| self.exchange.is_slow(node)) {
+            return false;
+        }
+        let sharers: Vec<NodeId> = self
+            .connected()
+            .iter()
+            .filter(|member| {
+                member.is_in_filter(cache, hash) && !holders.contains(&member.link.node)
+            })
+            .map(|member| member.link.node)
+            .collect();
+        let speed = |node: &NodeId| self.exchange.speed(node).unwrap_or_default();
+        let is_outrun =
+            |node, rival| speed(node).is_outrun(1, || vec![speed(rival)], Instant::now());
+        let holders = self.context.source_tiers(holders);
+        let sharers = self.context.source_tiers(&sharers);
+        sharers.iter().any(|(sharer, sharer_tier)| {
+            holders
+                .iter()
+                .all(|(holder, tier)| match sharer_tier.cmp(tier) {
+                    Ordering::Less => !is_outrun(sharer, holder),
+                    Ordering::Equal => is_outrun(holder, sharer),
+                    Ordering::Greater => false,
+                })
+        })
+    }
+
     /// Returns whether the last offer of a member had any paths.
     pub(crate) fn has_offer_of(&self, node: &NodeId) -> bool {
         let members = self.members.lock();
@@ -207,12 +247,13 @@ impl NixStoreSource {
         hash: StorePathHash,
         nar: Option<NarHash>,
         scope: SearchScope,
-    ) -> Option<RemotePath> {
+    ) -> Result<RemotePath, Miss> {
         if !self.local.config.nix_store.take {
-            return None;
+            return Err(Miss::UNKNOWN);
         }
-        let id = cache.settings.shared_as?;
-        let members = self.candidates(id, hash, scope).await;
+        let id = cache.settings.shared_as.ok_or(Miss::UNKNOWN)?;
+        let mut offer = self.confirmed_offer(&hash);
+        let members = self.candidates(id, hash, scope, &offer.sharers).await;
         let is_trusted = |info: &PathInfo| {
             *info.path.hash() == hash && self.local.nix_store.may_serve(cache, info)
         };
@@ -221,37 +262,71 @@ impl NixStoreSource {
             .iter()
             .filter_map(|member| member.lookups.remembered((id, hash)))
             .find(|info| has_requested_nar(info) && is_trusted(info));
-        let queries = members
-            .iter()
-            .map(|member| member.look_up(id, hash, &is_trusted));
+        let is_trusted = &is_trusted;
+        let queries = members.iter().map(|member| async move {
+            (member.link.node, member.look_up(id, hash, is_trusted).await)
+        });
         let mut replies: FuturesUnordered<_> = queries.collect();
-        while found.is_none() {
-            found = replies.next().await?.filter(|info| has_requested_nar(info));
+        while found.is_none()
+            && let Some((node, reply)) = replies.next().await
+        {
+            if let Ok(info) = reply {
+                found = info.filter(|info| has_requested_nar(info));
+                offer.sharers.retain(|sharer| *sharer != node);
+            }
         }
-        let info = found?;
+        let Some(info) = found else {
+            return Err(self.miss((id, hash), offer).await);
+        };
         if self.is_hidden(id, &info).await {
-            return None;
+            return Err(Miss::UNKNOWN);
         }
-        if nar.is_none() && self.context.network.is_dialing_on_demand() {
-            let sharers = members.iter().map(|member| member.link.node).collect();
-            let mut offered_by = self.offered_by.lock();
-            offered_by.insert(hash, sharers, 1, Instant::now());
+        if nar.is_none() {
+            let offer = ConfirmedOffer {
+                sharers: members.iter().map(|member| member.link.node).collect(),
+                is_publicly_signed: self.local.nix_store.names_public_key(&info),
+            };
+            self.offers.lock().insert(hash, offer, 1, Instant::now());
         }
         let info = Arc::unwrap_or_clone(info);
         let nar = Arc::new(NixStoreNar {
             local: Arc::clone(&self.local),
-            view: self.context.view.clone(),
+            context: self.context.clone(),
             cache: Arc::clone(cache),
             id,
             info: info.clone(),
             members: members.clone(),
             bases: Arc::clone(&self.bases),
         });
-        Some(RemotePath {
+        Ok(RemotePath {
             origin: Origin::NixStore,
             is_confirmed: true,
             info,
             nar,
+        })
+    }
+
+    fn confirmed_offer(&self, hash: &StorePathHash) -> ConfirmedOffer {
+        let offer = self.offers.lock().find(hash, Instant::now()).cloned();
+        offer.unwrap_or_default()
+    }
+
+    /// Returns the miss for a path that no member has confirmed now. Those left in `offer` have not replied.
+    async fn miss(&self, key: PathKey, offer: ConfirmedOffer) -> Miss {
+        if offer.sharers.is_empty() {
+            self.offers.lock().remove(&key.1);
+            return Miss::UNKNOWN;
+        }
+        let context = self.context.clone();
+        let audience = move || store_audience(&context, key, offer.sharers);
+        let sharers = self.check_privacy(audience).await;
+        if sharers.is_empty() {
+            return Miss::UNKNOWN;
+        }
+        self.context.probe(&sharers);
+        let reachability = self.context.best_reachability(&sharers);
+        Miss::outage(MissReason::HoldersUnreachable, reachability, || {
+            offer.is_publicly_signed
         })
     }
 
@@ -283,6 +358,7 @@ impl NixStoreSource {
         cache: CacheId,
         hash: StorePathHash,
         scope: SearchScope,
+        confirmed: &[NodeId],
     ) -> Vec<Arc<MemberStore>> {
         let mut nodes = self.context.connected();
         let mut count_max = usize::MAX;
@@ -290,7 +366,11 @@ impl NixStoreSource {
             let expected = self.expected.lock().find(&hash, Instant::now()).copied();
             let members = self.members.lock();
             let may_have = |member: &Arc<MemberStore>| member.may_have(cache, &hash);
-            nodes.retain(|node| expected == Some(*node) || members.get(node).is_some_and(may_have));
+            nodes.retain(|node| {
+                expected == Some(*node)
+                    || confirmed.contains(node)
+                    || members.get(node).is_some_and(may_have)
+            });
             count_max = MEMBERS_MAX;
         }
         if nodes.is_empty() {
@@ -355,7 +435,7 @@ impl Worker for MemberStoreWatcher {
 /// The NAR of a path whose signature is checked, and the members that may have it.
 struct NixStoreNar {
     local: Arc<LocalNode>,
-    view: DirectoryView,
+    context: ClusterContext,
     cache: Arc<Cache>,
     id: CacheId,
     info: PathInfo,
@@ -396,10 +476,18 @@ impl RemoteNar for NixStoreNar {
         self.members.iter().map(|member| member.link.node).collect()
     }
 
+    fn reachability(&self) -> Reachability {
+        self.context.best_reachability(&self.members())
+    }
+
+    fn probe(&self) {
+        self.context.probe(&self.members());
+    }
+
     /// Describes how a kept NAR enters the cache. Returns `None` if the path must not be taken from Nix stores, such as
     /// after a quarantine (its removal as bad).
     fn publication(&self) -> BoxFuture<'_, Option<PathToPublish>> {
-        let view = self.view.clone();
+        let view = self.context.view.clone();
         let id = self.id;
         let hash = *self.info.path.hash();
         Box::pin(async move {

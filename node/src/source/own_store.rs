@@ -24,6 +24,7 @@ use crate::local::LocalNode;
 use crate::metrics::Origin;
 use crate::nix_store::archive::PIECE_LEN;
 use crate::nix_store::checks::{CheckLevel, CheckOutcome};
+use crate::source::miss::Miss;
 use crate::source::nix_stores::{FIRST_BYTES_MAX, first_check, withheld_bytes};
 use crate::source::{LookupFuture, NarQuery, PathSource, RemotePath, SearchScope};
 use crate::sys::task::blocking;
@@ -40,11 +41,11 @@ impl PathSource for OwnStoreSource {
     fn find_path<'a>(&'a self, cache: &'a Arc<Cache>, hash: StorePathHash) -> LookupFuture<'a> {
         Box::pin(async move {
             if !self.local.nix_store.inventory().may_have(&hash) {
-                return None;
+                return Err(Miss::UNKNOWN);
             }
             let store = self.clone();
             let cache = Arc::clone(cache);
-            blocking(move || store.find(&cache, &hash)).await
+            blocking(move || store.find(&cache, &hash).ok_or(Miss::UNKNOWN)).await
         })
     }
 
@@ -52,10 +53,9 @@ impl PathSource for OwnStoreSource {
     fn find_nar<'a>(&'a self, query: &'a NarQuery, scope: SearchScope) -> LookupFuture<'a> {
         Box::pin(async move {
             if query.encoding != NarEncoding::Plain || scope != SearchScope::Likely {
-                return None;
+                return Err(Miss::UNKNOWN);
             }
-            let found = self.find_path(&query.cache, query.path?).await;
-            found.filter(|found| found.info.nar_hash == query.nar)
+            query.check_nar(self.find_path(&query.cache, query.named_path()?).await?)
         })
     }
 }

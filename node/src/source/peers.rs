@@ -12,15 +12,19 @@
 use std::slice;
 use std::sync::Arc;
 
+use attic_p2p::ids::CacheId;
+use attic_p2p::link::Reachability;
 use attic_p2p::record::PathRecord;
 use attic_store::StorePathHash;
 use tokio::time::timeout;
 
+use crate::api::diagnosis::MissReason;
 use crate::caches::Cache;
-use crate::cluster::directory::provenance::is_upstream;
+use crate::cluster::directory::provenance::{is_publicly_signed, is_upstream};
 use crate::cluster::requests::finder::PathFinder;
 use crate::metrics::Origin;
 use crate::source::cluster_path::ClusterPathFetcher;
+use crate::source::miss::Miss;
 use crate::source::{LookupFuture, NarQuery, PathSource, RemotePath, SearchScope};
 use crate::sys::task::blocking;
 
@@ -32,7 +36,7 @@ pub(crate) struct PeerSource {
 
 impl PeerSource {
     /// Connects to a holder of any of a path's `versions` (records with different NARs). It waits beyond the lookup's
-    /// deadline only if the path has no other source, and no client has just waited in vain for these holders.
+    /// deadline only if the path has no other source.
     async fn reach_holder(&self, cache: &Cache, versions: &[PathRecord]) {
         let context = &self.finder.context;
         let holders: Vec<_> = versions
@@ -53,12 +57,24 @@ impl PeerSource {
                 || (context.local.bucket.get().is_some()
                     && context.view.is_durable(record.cache, hash))
         };
-        let have_holders_timed_out = versions
-            .iter()
-            .all(|record| self.finder.has_missed_holders(&record.info.nar_hash));
-        if !have_holders_timed_out && !versions.iter().any(is_elsewhere) {
+        if !versions.iter().any(is_elsewhere) {
             reach().await;
         }
+    }
+
+    async fn versions(&self, cache: CacheId, hash: StorePathHash) -> Vec<PathRecord> {
+        let view = self.finder.context.view.clone();
+        blocking(move || view.versions(cache, &hash)).await
+    }
+
+    /// Returns the miss for a version whose holders are out of reach, and tries to reconnect to them.
+    fn outage(&self, cache: &Cache, record: &PathRecord) -> Miss {
+        let context = &self.finder.context;
+        let holders = self.finder.candidates(&record.info.nar_hash);
+        context.probe(&holders);
+        let is_public = || is_publicly_signed(&context.local, cache, &record.info);
+        let reachability = context.best_reachability(&holders);
+        Miss::outage(MissReason::HoldersUnreachable, reachability, is_public)
     }
 }
 
@@ -66,49 +82,66 @@ impl PathSource for PeerSource {
     fn find_path<'a>(&'a self, cache: &'a Arc<Cache>, hash: StorePathHash) -> LookupFuture<'a> {
         Box::pin(async move {
             // Only a cache that is shared with the cluster has this id.
-            let id = cache.settings.shared_as?;
+            let id = cache.settings.shared_as.ok_or(Miss::UNKNOWN)?;
             if self.finder.context.network.is_dialing_on_demand() {
                 let announced = || async {
-                    let view = self.finder.context.view.clone();
-                    let versions = blocking(move || view.versions(id, &hash)).await;
-                    (!versions.is_empty()).then_some(versions)
+                    let versions = self.versions(id, hash).await;
+                    if versions.is_empty() {
+                        Err(())
+                    } else {
+                        Ok(versions)
+                    }
                 };
                 // If this finds nothing during the sync at startup, it waits for the members' records and looks again.
-                if let Some(versions) = self.finder.sync.look_up(announced).await {
+                if let Ok(versions) = self.finder.sync.look_up(announced).await {
                     self.reach_holder(cache, &versions).await;
                 }
             }
-            let record = self.finder.find_path(id, hash).await?;
-            Some(self.paths.remote(cache, record, Origin::Peer).await)
+            match self.finder.find_path(id, hash).await {
+                Ok(record) => Ok(self.paths.remote(cache, record, Origin::Peer).await),
+                Err(MissReason::HoldersUnreachable) => {
+                    let versions = self.versions(id, hash).await;
+                    let misses = versions.iter().map(|record| self.outage(cache, record));
+                    Err(misses.max().unwrap_or(Miss::UNKNOWN))
+                }
+                Err(reason) => Err(reason.into()),
+            }
         })
     }
 
-    /// Finds a NAR with a connected holder (`is_confirmed`). When all other sources have missed (`LastResort`), the
-    /// download may also wait a few seconds for a holder to connect. It does not if such a wait has just failed, or if
-    /// a holder already has a connection that cannot carry NARs (`has_unusable_holder`).
+    /// Finds a NAR with a holder that responds. When all other sources have missed (`LastResort`), it also queries the
+    /// peers. If no holder is known even then, a download may wait a few seconds for an announcement.
     fn find_nar<'a>(&'a self, query: &'a NarQuery, scope: SearchScope) -> LookupFuture<'a> {
         Box::pin(async move {
-            let id = query.cache.settings.shared_as?;
-            let record = match self.finder.find_nar(id, query.nar, query.path).await {
-                // The client's narinfo may be from a peer's reply that is no longer cached, so look the path up again.
-                None if scope == SearchScope::LastResort => {
-                    let found = self.finder.find_path(id, query.path?).await;
-                    found.filter(|record| record.info.nar_hash == query.nar)?
-                }
-                known => known?,
-            };
-            if self.finder.context.network.is_dialing_on_demand() {
+            let finder = &self.finder;
+            let id = query.cache.settings.shared_as.ok_or(Miss::UNKNOWN)?;
+            let mut record = finder.find_nar(id, query.nar, query.path).await;
+            if scope == SearchScope::LastResort
+                && let Some(path) = query.path
+                && let Ok(found) = finder.find_path(id, path).await
+                && found.info.nar_hash == query.nar
+            {
+                record = Some(found);
+            }
+            let record = record.ok_or(Miss::UNKNOWN)?;
+            if finder.context.network.is_dialing_on_demand() {
                 self.reach_holder(&query.cache, slice::from_ref(&record))
                     .await;
             }
-            let is_confirmed = !self.finder.holders(&query.nar).is_empty();
-            let may_wait = scope == SearchScope::LastResort
-                && !self.finder.has_unusable_holder(&query.nar)
-                && !self.finder.has_missed_holders(&query.nar);
-            let paths = &self.paths;
-            (is_confirmed || may_wait).then(|| RemotePath {
+            let holders = finder.all_holders(&query.nar);
+            let is_confirmed =
+                finder.context.best_reachability(&holders) == Reachability::Reachable;
+            if !is_confirmed && !holders.is_empty() {
+                return Err(self.outage(&query.cache, &record));
+            }
+            if !is_confirmed && scope == SearchScope::Likely {
+                return Err(Miss::Absent(MissReason::Undelivered));
+            }
+            Ok(RemotePath {
                 is_confirmed,
-                ..paths.announced_path(&query.cache, record, Origin::Peer)
+                ..self
+                    .paths
+                    .announced_path(&query.cache, record, Origin::Peer)
             })
         })
     }

@@ -14,15 +14,19 @@ use std::time::{Duration, Instant};
 
 use attic_p2p::fetch::SourceTier;
 use attic_p2p::ids::CacheId;
+use attic_p2p::link::{PROBE_INTERVAL, Reachability};
 use attic_store::{NarHash, PathInfo, PublicKey, StorePathHash};
 use parking_lot::Mutex;
+use tokio::time::timeout;
 use url::Url;
 
+use crate::api::diagnosis::MissReason;
 use crate::caches::Cache;
 use crate::cluster::directory::provenance::is_upstream;
 use crate::cluster::requests::finder::PathFinder;
 use crate::cluster::requests::nix_store_access::is_barred_from_stores;
 use crate::metrics::Origin;
+use crate::source::miss::Miss;
 use crate::source::public_caches::PublicCacheFinder;
 use crate::source::race::choice::{HolderDistance, SpeedMeter};
 use crate::source::race::sides::RaceSources;
@@ -178,28 +182,47 @@ impl RaceSourceFinder {
     }
 
     /// Finds a NAR whose holders have gone at the public cache that has signed its path, for a client on this machine.
-    pub(crate) async fn find_without_holder(&self, query: &NarQuery) -> Option<RemotePath> {
+    pub(crate) async fn find_without_holder(&self, query: &NarQuery) -> Result<RemotePath, Miss> {
         let cache = &query.cache;
-        let hash = query.path?;
-        let keys = match self.served_keys(cache, hash, query.nar) {
+        let hash = query.named_path()?;
+        let public_cache = self
+            .public_cache_of(query, hash)
+            .await
+            .ok_or(Miss::UNKNOWN)?;
+        if self.is_hash_barred(cache, hash).await {
+            return Err(Miss::UNKNOWN);
+        }
+        // A slow lookup goes on in the background, so that the caller notices a holder that returns meanwhile.
+        let lookup =
+            public_cache.find_version(cache, hash, &query.nar, DelegationPolicy::Forbidden);
+        let unreachable = MissReason::UpstreamUnreachable;
+        let found = timeout(PROBE_INTERVAL, lookup).await;
+        match found.unwrap_or(Err(Miss::Absent(unreachable))) {
+            Ok(path) if self.is_barred(cache, &path.info).await => Err(Miss::UNKNOWN),
+            Err(miss)
+                if miss.reason() == unreachable
+                    && public_cache.reachability() != Reachability::GivenUp =>
+            {
+                Err(Miss::NotYet(unreachable))
+            }
+            found => found,
+        }
+    }
+
+    async fn public_cache_of(
+        &self,
+        query: &NarQuery,
+        hash: StorePathHash,
+    ) -> Option<Arc<UpstreamSource>> {
+        let keys = match self.served_keys(&query.cache, hash, query.nar) {
             Some(keys) => keys,
             None => {
-                let id = cache.settings.shared_as?;
+                let id = query.cache.settings.shared_as?;
                 let record = self.finder.find_announced(id, hash).await?;
                 self.public_caches.signing_keys_of(&record.info)
             }
         };
-        let public_cache = self.public_caches.open_for_keys(cache, keys).await?;
-        if self.is_hash_barred(cache, hash).await {
-            return None;
-        }
-        let path = public_cache
-            .find_version(cache, hash, &query.nar, DelegationPolicy::Forbidden)
-            .await?;
-        if self.is_barred(cache, &path.info).await {
-            return None;
-        }
-        Some(path)
+        self.public_caches.open_for_keys(&query.cache, keys).await
     }
 
     /// Makes the checks of `is_barred` that need no narinfo, before a request reveals the path to the public cache.

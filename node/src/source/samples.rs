@@ -18,13 +18,14 @@ use crate::download::error::DownloadError;
 use crate::download::remote::{NarTransfer, RemoteNar};
 use crate::download::spec::{DownloadKey, DownloadSpec, WithheldBytes};
 use crate::metrics::Origin;
+use crate::source::miss::Miss;
 use crate::source::{LookupFuture, NarQuery, PathSource, RemotePath, SearchScope};
 
 impl PathSource for SubstitutionProbes {
     fn find_path<'a>(&'a self, cache: &'a Arc<Cache>, hash: StorePathHash) -> LookupFuture<'a> {
         Box::pin(async move {
-            let (info, bytes) = self.find(cache, &hash)?;
-            Some(RemotePath {
+            let (info, bytes) = self.find(cache, &hash).ok_or(Miss::UNKNOWN)?;
+            Ok(RemotePath {
                 nar: Arc::new(SubstitutionTestNar(info.nar_hash, bytes)),
                 origin: Origin::Local,
                 is_confirmed: true,
@@ -35,8 +36,7 @@ impl PathSource for SubstitutionProbes {
 
     fn find_nar<'a>(&'a self, query: &'a NarQuery, _: SearchScope) -> LookupFuture<'a> {
         Box::pin(async move {
-            let found = self.find_path(&query.cache, query.path?).await;
-            found.filter(|found| found.info.nar_hash == query.nar)
+            query.check_nar(self.find_path(&query.cache, query.named_path()?).await?)
         })
     }
 }

@@ -15,8 +15,9 @@
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use attic_p2p::link::Reachability;
 use attic_store::{NarHash, PublicKey, StorePathHash};
 use bytes::Bytes;
 use tokio::sync::Semaphore;
@@ -29,6 +30,7 @@ use crate::cluster::slot::ClusterSlot;
 use crate::config::UpstreamConfig;
 use crate::local::LocalNode;
 use crate::metrics::{Origin, UpstreamMetrics};
+use crate::source::miss::Miss;
 use crate::source::upstream::delegate::DelegateFinder;
 use crate::source::upstream::lookup::NarinfoFinder;
 use crate::source::upstream::narinfo::FoundNarinfo;
@@ -60,7 +62,7 @@ impl PathSource for UpstreamSource {
     fn find_path<'a>(&'a self, cache: &'a Arc<Cache>, hash: StorePathHash) -> LookupFuture<'a> {
         Box::pin(async move {
             let narinfo = self.lookups.find_path(cache, hash).await?;
-            Some(self.remote_path(cache, narinfo, DelegationPolicy::Allowed))
+            Ok(self.remote_path(cache, narinfo, DelegationPolicy::Allowed))
         })
     }
 
@@ -69,10 +71,10 @@ impl PathSource for UpstreamSource {
         Box::pin(async move {
             match (scope, self.lookups.cached_nar(&query.cache, &query.nar)) {
                 (SearchScope::Likely, Some(narinfo)) => {
-                    Some(self.remote_path(&query.cache, narinfo, DelegationPolicy::Allowed))
+                    Ok(self.remote_path(&query.cache, narinfo, DelegationPolicy::Allowed))
                 }
                 (SearchScope::Likely, None) => self.path_with_nar(query).await,
-                (SearchScope::LastResort, _) => None,
+                (SearchScope::LastResort, _) => Err(Miss::UNKNOWN),
             }
         })
     }
@@ -144,9 +146,6 @@ impl UpstreamSource {
         // In a race, the client has its narinfo from the members already. A slow response thus delays no lookup, and
         // need not pause the public cache.
         lookups.deadline = PUBLIC_TIMEOUT;
-        for upstream in &mut lookups.upstreams {
-            upstream.delays_lookups = false;
-        }
         lookups.closing = self.lookups.closing.clone();
         let lookups = Arc::new(lookups);
         Self {
@@ -172,10 +171,10 @@ impl UpstreamSource {
         Some(&self.lookups.upstreams.first()?.root)
     }
 
-    /// Returns whether the last request to one of the upstreams has failed, so that a miss proves nothing.
-    pub(super) fn is_failing(&self) -> bool {
-        let mut upstreams = self.lookups.upstreams.iter();
-        upstreams.any(|upstream| upstream.health().is_failing())
+    pub(super) fn reachability(&self) -> Reachability {
+        let upstreams = self.lookups.upstreams.iter();
+        let states = upstreams.map(|upstream| upstream.health().reachability(Instant::now()));
+        states.min().unwrap_or(Reachability::GivenUp)
     }
 
     /// Returns why the last request to a public cache has failed, if it has.
@@ -195,9 +194,9 @@ impl UpstreamSource {
     }
 
     /// Finds the path that the query names, if an upstream has it with that NAR.
-    pub(crate) async fn path_with_nar(&self, query: &NarQuery) -> Option<RemotePath> {
+    pub(crate) async fn path_with_nar(&self, query: &NarQuery) -> Result<RemotePath, Miss> {
         let NarQuery { cache, nar, .. } = query;
-        self.find_version(cache, query.path?, nar, DelegationPolicy::Allowed)
+        self.find_version(cache, query.named_path()?, nar, DelegationPolicy::Allowed)
             .await
     }
 
@@ -208,12 +207,12 @@ impl UpstreamSource {
         hash: StorePathHash,
         nar: &NarHash,
         delegation: DelegationPolicy,
-    ) -> Option<RemotePath> {
+    ) -> Result<RemotePath, Miss> {
         let narinfo = match self.lookups.cached_nar(cache, nar) {
             Some(known) if *known.info.path.hash() == hash => known,
             _ => self.lookups.path_with_nar(cache, hash, nar).await?,
         };
-        Some(self.remote_path(cache, narinfo, delegation))
+        Ok(self.remote_path(cache, narinfo, delegation))
     }
 
     /// Fetches a small object from the first of the cache's upstreams that has it, by priority.

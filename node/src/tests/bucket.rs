@@ -339,6 +339,7 @@ async fn find(member: &TestMember, path: StorePathHash) -> Option<RemotePath> {
     resolver
         .resolve_path(&cache, path, OwnNixStoreUse::Hidden)
         .await
+        .ok()
 }
 
 /// Damages one byte of an object.

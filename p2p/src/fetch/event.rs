@@ -83,7 +83,7 @@ pub enum FetchEvent {
     },
     /// The connection to a source ended.
     SourceGone { node: NodeId },
-    /// A peer with the NAR may soon be a source, so do not give up: its stream broke, or its reply is still queued.
+    /// A peer with the NAR may soon be a source, so the timeouts start anew: it is out of reach, or has yet to reply.
     Resuming,
     /// A chunk arrived and was verified; it counts even if the request is over.
     ChunkArrived {

@@ -1,7 +1,7 @@
 //! Chooses the next *section* (run of chunks) of a NAR to request, and its source: a peer, or the bucket (`Origin`).
 //!
-//! The *window* is the few sections that the reading client needs next. A *complete* source has the whole NAR, and a
-//! *demoted* one has stalled lately. *Goodput* is a peer's measured bytes a second, or 0 if it is unknown.
+//! The *window* is the few sections that the reading client needs next. A *complete* source has the whole NAR.
+//! *Goodput* is a peer's measured bytes a second, or 0 if it is unknown.
 //!
 //! Nodes that fetch the same NAR divide the work. Rendezvous hashing *ranks* them for each section, and the first one
 //! gets it from a complete source. A node that requests a section from a *far* peer (any but a fast, wired one on its
@@ -232,7 +232,7 @@ impl FetchScheduler {
         let Some(source) = self.sources.get(&candidate.node) else {
             return false;
         };
-        let usable = !source.demoted || self.sources.usable_source_count(section) == 0;
+        let usable = !source.is_stalled() || self.sources.usable_source_count(section) == 0;
         let mut nearer = candidate
             .preferred
             .iter()

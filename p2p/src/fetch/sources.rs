@@ -31,8 +31,8 @@ pub(super) struct ChunkSource {
     pub(super) active_at: Duration,
     /// No requests are sent before this time.
     pub(super) retry_at: Duration,
-    /// Whether the source has stalled lately. It is then used only for sections that no other source has.
-    pub(super) demoted: bool,
+    /// When the source lost its requests. Until it is heard again, it is used only for sections that no other has.
+    pub(super) stalled_at: Option<Duration>,
     /// When the source became much slower than comparable sources.
     pub(super) slow_since: Option<Duration>,
     /// When the source first replied "busy" after its last chunk.
@@ -43,21 +43,25 @@ pub(super) struct ChunkSource {
 }
 
 impl ChunkSource {
+    pub(super) fn is_stalled(&self) -> bool {
+        self.stalled_at.is_some()
+    }
+
     pub(super) fn is_ready(&self, now: Duration) -> bool {
-        !self.demoted && self.retry_at <= now
+        !self.is_stalled() && self.retry_at <= now
     }
 
     /// Whether the source works, and has not been refusing requests for longer than `timeout`.
     pub(super) fn is_worth_waiting_for(&self, now: Duration, timeout: Duration) -> bool {
         match self.busy_since {
-            Some(since) => !self.demoted && now < since + timeout,
+            Some(since) => !self.is_stalled() && now < since + timeout,
             None => self.is_ready(now),
         }
     }
 
-    /// A wireless source is only a reserve, so it must not take the place of a demoted wired one.
+    /// A wireless source is only a reserve, so it must not take the place of a stalled wired one.
     fn is_usable(&self) -> bool {
-        !self.demoted && self.tier != SourceTier::Wireless
+        !self.is_stalled() && self.tier != SourceTier::Wireless
     }
 
     fn is_in_crowd(&self, crowd_tier: SourceTier) -> bool {
@@ -74,7 +78,7 @@ impl ChunkSource {
 pub(super) struct SourceTable {
     nar: NarHash,
     map: BTreeMap<NodeId, ChunkSource>,
-    /// For each section, the number of sources that have it, not counting demoted and wireless ones.
+    /// For each section, the number of sources that have it, not counting stalled and wireless ones.
     source_counts: Vec<u16>,
     /// For each section, how many of those sources are in the crowd.
     fetching_counts: Vec<u16>,
@@ -106,7 +110,7 @@ impl SourceTable {
             in_flight: 0,
             active_at: Duration::ZERO,
             retry_at: Duration::ZERO,
-            demoted: false,
+            stalled_at: None,
             slow_since: None,
             busy_since: None,
             errors: 0,
@@ -148,14 +152,9 @@ impl SourceTable {
         }
     }
 
-    pub(super) fn update_demoted(&mut self, demoted: impl Fn(&NodeId) -> bool) {
-        let mut changed = false;
-        for (node, source) in &mut self.map {
-            let is_demoted = demoted(node);
-            changed |= is_demoted != source.demoted;
-            source.demoted = is_demoted;
-        }
-        if changed {
+    pub(super) fn set_stalled_at(&mut self, node: NodeId, stalled_at: Option<Duration>) {
+        if let Some(source) = self.map.get_mut(&node) {
+            source.stalled_at = stalled_at;
             self.recount();
         }
     }
@@ -224,7 +223,7 @@ impl SourceTable {
         })
     }
 
-    /// How many sources have a section, not counting demoted and wireless ones.
+    /// How many sources have a section, not counting stalled and wireless ones.
     pub(super) fn usable_source_count(&self, section: u32) -> u16 {
         self.source_counts[section as usize]
     }
@@ -257,10 +256,10 @@ impl SourceTable {
     }
 
     fn complete_sources(&self) -> impl Iterator<Item = &ChunkSource> {
-        // Demoted complete sources still get requests if there is no other, so they then count.
+        // Stalled complete sources still get requests if there is no other, so they then count.
         let has_usable = usable(&self.map).any(|source| source.is_complete);
         let sources = self.map.values();
-        sources.filter(move |source| source.is_complete && !(source.demoted && has_usable))
+        sources.filter(move |source| source.is_complete && !(source.is_stalled() && has_usable))
     }
 
     fn nearest_complete(&self) -> Option<SourceTier> {

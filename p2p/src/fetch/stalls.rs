@@ -1,8 +1,6 @@
 //! Takes a NAR download's requests away from stalled sources, and *hedges* late ones: repeats them at a second source.
 //! A source is a peer or the S3 bucket. Its *tier* is its network distance (`Origin` for the bucket), and its *goodput*
-//! is its measured bytes a second, or 0 if unknown. A source that is briefly silent while another delivers is a
-//! *suspect*, and is avoided for a moment. One that is silent for longer, or very slow, has *stalled*, and is
-//! *demoted*: for 30 s it gets requests only for sections (runs of chunks) that no other has.
+//! is its measured bytes a second, or 0 if unknown.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -17,23 +15,17 @@ use crate::ids::NodeId;
 use crate::peer_stats::PeerTable;
 
 impl FetchScheduler {
-    /// Cancels the requests of stalled and suspect sources and those past their deadline, then hedges late ones.
+    /// Cancels the requests of stalled sources and those past their deadline, then hedges late ones.
     pub(super) fn check_stalls(&mut self, now: Duration, peers: &mut PeerTable) {
-        self.sources
-            .update_demoted(|node| peers.snapshot(now, node).demoted);
-        for node in self.find_stalled_sources(now, peers) {
-            if !self.is_worth_cancelling(now, node, peers) {
-                continue;
+        for node in self.sources.nodes() {
+            if self.has_recovered(now, &node, peers) {
+                self.sources.set_stalled_at(node, None);
             }
-            peers.demote(now, node);
-            self.cancel_requests_to(node, peers);
         }
-        for node in self.find_suspect_sources(now, peers) {
-            self.cancel_requests_to(node, peers);
-            // The first time, a suspect is only avoided briefly. The second time in a row, it is demoted.
-            match self.sources.count_error(node) {
-                1 => self.sources.avoid(node, now + AVOID_SUSPECT_FOR),
-                _ => peers.demote(now, node),
+        for node in self.find_stalled_sources(now, peers) {
+            if self.is_worth_cancelling(now, node, peers) {
+                self.cancel_requests_to(node, peers);
+                self.sources.set_stalled_at(node, Some(now));
             }
         }
         let expired = |sent: &SentRequest| sent.issued_at + self.request_timeout(&sent.node) <= now;
@@ -42,15 +34,30 @@ impl FetchScheduler {
             self.drop_request(node, id, peers);
             self.count_error(now, node, peers);
         }
-        self.sources
-            .update_demoted(|node| peers.snapshot(now, node).demoted);
         for (id, node) in self.late_requests(now) {
             self.hedge(now, id, node, peers);
         }
     }
 
+    /// Whether a stalled source has been heard since. One that is merely slow is heard at once, and so needs a pause.
+    fn has_recovered(&self, now: Duration, node: &NodeId, peers: &PeerTable) -> bool {
+        let Some(source) = self.sources.get(node) else {
+            return false;
+        };
+        source.stalled_at.is_some_and(|at| {
+            let link = peers.snapshot(now, node).link;
+            now >= at + SLOW_FOR && link.last_progress_at() > at
+        })
+    }
+
     /// The sources that have open requests and are silent, or have been far slower than comparable ones for a while.
+    ///
+    /// While another source delivers, a shorter silence suffices. Hedging would not be enough then: a download may
+    /// request only `hedge_budget` bytes twice, which does not cover several sources that fall silent at once.
     fn find_stalled_sources(&mut self, now: Duration, peers: &PeerTable) -> Vec<NodeId> {
+        let is_any_delivering = self.sources.iter().any(|(node, source)| {
+            is_responsive(source, now) && peers.snapshot(now, node).goodput > 0
+        });
         let mut stalled = Vec::new();
         for node in self.sources.nodes() {
             let goodput = peers.snapshot(now, &node).goodput;
@@ -62,37 +69,20 @@ impl FetchScheduler {
             let slow = goodput > 0 && median.is_some_and(|median| goodput < median / SLOW_FRACTION);
             source.slow_since = slow.then(|| source.slow_since.unwrap_or(now));
             let has_stayed_slow = source.slow_since.is_some_and(|at| now >= at + SLOW_FOR);
+            let mut timeout = STALLED_AFTER;
+            // The bucket keeps its time, because it gets requests only for sections that no peer can send instead.
+            if is_any_delivering && source.tier != SourceTier::Origin {
+                let usual = self.requests.usual_latency(source.tier) * LATE_FACTOR;
+                timeout = usual.clamp(STALLED_AFTER_MIN, STALLED_AFTER);
+            }
             // A source that is known to be slow gets the time that its chunks take.
-            let timeout = chunk_time(goodput).clamp(STALLED_AFTER, STALLED_AFTER_MAX);
+            let timeout = chunk_time(goodput).clamp(timeout, STALLED_AFTER_MAX);
             if has_stayed_slow || source.is_silent(now, timeout) {
                 source.slow_since = None;
                 stalled.push(node);
             }
         }
         stalled
-    }
-
-    /// Returns the suspects. Their requests are cancelled early because hedging is not enough: a download may request
-    /// only `hedge_budget` bytes twice, which would not cover several sources that fall silent at once.
-    fn find_suspect_sources(&self, now: Duration, peers: &PeerTable) -> Vec<NodeId> {
-        let is_delivering = |(node, source): (&NodeId, &ChunkSource)| {
-            is_responsive(source, now) && peers.snapshot(now, node).goodput > 0
-        };
-        if !self.sources.iter().any(is_delivering) {
-            return Vec::new();
-        }
-        let silent = |(node, source): &(&NodeId, &ChunkSource)| {
-            let usual = self.requests.usual_latency(source.tier) * LATE_FACTOR;
-            let chunk = chunk_time(peers.snapshot(now, node).goodput);
-            // The bucket is never a suspect, because it gets requests only for sections that no peer can send instead.
-            source.tier != SourceTier::Origin
-                && source.is_silent(now, SUSPECTED_AFTER.max(usual).max(chunk))
-        };
-        let silent = self.sources.iter().filter(silent);
-        silent
-            .map(|(node, _)| *node)
-            .filter(|node| self.is_worth_cancelling(now, *node, peers))
-            .collect()
     }
 
     /// Whether to cancel the requests at `node`. Requests on a peer's stream are never lost, so cancelling helps only
@@ -141,7 +131,7 @@ impl FetchScheduler {
     fn median_goodput(&self, now: Duration, node: &NodeId, peers: &PeerTable) -> Option<u64> {
         let tier = self.sources.get(node)?.tier;
         let is_comparable = |(other, source): &(&NodeId, &ChunkSource)| {
-            *other != node && source.tier == tier && source.in_flight > 0 && !source.demoted
+            *other != node && source.tier == tier && source.in_flight > 0 && !source.is_stalled()
         };
         let comparable = self.sources.iter().filter(is_comparable);
         let mut goodputs: Vec<u64> = comparable
@@ -245,10 +235,9 @@ const OUTRUN_FACTOR: u32 = 8;
 const SLOW_FRACTION: u64 = 10;
 /// A source that is slow for so long counts as stalled.
 const SLOW_FOR: Duration = Duration::from_secs(2);
-/// After this many times the usual latency, a silent source is a suspect, and a request at a sending one is late.
+/// After this many times the usual latency, a silent source has stalled, and a request at a sending one is late.
 const LATE_FACTOR: u32 = 4;
-const SUSPECTED_AFTER: Duration = Duration::from_millis(250);
-const AVOID_SUSPECT_FOR: Duration = Duration::from_secs(1);
 /// The length of two maximal chunks. A source has not stalled until it is silent for the time that these take.
 const LARGE_CHUNK_LEN: u64 = 1 << 20;
+const STALLED_AFTER_MIN: Duration = Duration::from_millis(250);
 const STALLED_AFTER_MAX: Duration = Duration::from_secs(10);

@@ -251,10 +251,10 @@ fn a_wireless_source_replaces_a_stalled_wired_one_only_when_the_caller_promotes_
 }
 
 #[test]
-fn a_wireless_source_does_not_replace_a_demoted_wired_one() {
+fn a_wireless_source_does_not_replace_a_stalled_wired_one() {
     let (mut fetch, mut peers) = fetch(1, u64::MAX);
-    peers.demote(at(0), node(1));
     let mut actions = fetch.handle(at(0), source(1, SourceTier::Lan), &mut peers);
+    fetch.sources.set_stalled_at(node(1), Some(at(0)));
     actions.extend(fetch.handle(at(0), source(2, SourceTier::Wireless), &mut peers));
     let (_, request, _) = requested(&actions)[0];
     let refusal = FetchEvent::Busy {
@@ -268,13 +268,28 @@ fn a_wireless_source_does_not_replace_a_demoted_wired_one() {
 }
 
 #[test]
-fn a_far_source_replaces_a_demoted_wired_one_although_a_wireless_one_is_nearer() {
+fn a_far_source_replaces_a_stalled_wired_one_although_a_wireless_one_is_nearer() {
     let (mut fetch, mut peers) = fetch(200, u64::MAX);
-    peers.demote(at(0), node(1));
     fetch.handle(at(0), source(1, SourceTier::Lan), &mut peers);
+    fetch.sources.set_stalled_at(node(1), Some(at(0)));
     fetch.handle(at(0), source(2, SourceTier::Wireless), &mut peers);
     let actions = fetch.handle(at(0), source(3, SourceTier::Site), &mut peers);
     assert_eq!(requested(&actions)[0].0, node(3));
+}
+
+#[test]
+fn a_stalled_source_gets_no_work_until_it_is_heard_again() {
+    let (mut fetch, mut peers) = fetch(200, u64::MAX);
+    fetch.handle(at(0), source(1, SourceTier::Lan), &mut peers);
+    fetch.handle(at(0), source(2, SourceTier::Site), &mut peers);
+    let actions = fetch.handle(STALLED_AFTER, FetchEvent::Tick, &mut peers);
+    assert_eq!(requested(&actions)[0].0, node(2));
+    assert!(requested(&fetch.handle(at(5000), FetchEvent::Tick, &mut peers)).is_empty());
+    let mut link = LinkProgress::default();
+    link.record_reply_bytes(at(5050), 1);
+    peers.observe_link(node(1), link);
+    let actions = fetch.handle(at(5100), FetchEvent::Tick, &mut peers);
+    assert_eq!(requested(&actions)[0].0, node(1));
 }
 
 #[test]

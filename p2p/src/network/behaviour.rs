@@ -21,6 +21,7 @@ use crate::dialer::OUTBOUND_MAX;
 use crate::identity::Identity;
 use crate::network::error::NetworkStartError;
 use crate::network::options::{GOSSIP_LEN_MAX, NetworkOptions, TOPICS_MAX};
+use crate::peer_state::PING_INTERVAL;
 use crate::transport::probe::AutonatClient;
 use crate::transport::relay_server::{RESERVATIONS_MAX, RelayServer};
 use crate::{bulk, control};
@@ -66,8 +67,7 @@ const GOSSIP_IDS_MAX: usize = 800;
 /// Gossip messages queued for one slow peer. Further messages are dropped.
 const GOSSIP_QUEUE_MAX: usize = 256;
 
-/// How often a connection is pinged, and how long the reply may take.
-const PING_INTERVAL: Duration = Duration::from_secs(20);
+/// How long the reply to a ping may take.
 const PING_TIMEOUT: Duration = Duration::from_secs(10);
 
 type Gossipsub = gossipsub::Behaviour<

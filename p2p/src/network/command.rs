@@ -36,6 +36,7 @@ pub(crate) enum NetworkCommand {
     SetMembers(Arc<MemberList>),
     /// Requests a connection to one of the nodes. The reply says whether one of them may still connect.
     RequestConnection(Vec<NodeId>, oneshot::Sender<bool>),
+    Redial(NodeId),
     RedialAll,
     Ban(NodeId, Duration, String),
     Shutdown,

@@ -42,6 +42,7 @@ pub(crate) mod listening; // Opens the listen addresses.
 mod on_demand; // Connects to the members of a large cluster only while they are needed.
 mod peers; // Records each connected peer, and picks its best connection.
 pub(crate) mod rate_limit; // Detects floods.
+mod redial; // Dials a peer that a client waits for.
 mod relays; // Opens circuits, and helps with hole punching.
 mod requests; // Sends and receives requests, and opens *bulk* streams, which carry NAR chunks.
 mod reservation; // Stores the state of one reservation.
@@ -102,7 +103,7 @@ struct DialAttempt {
     fallbacks: Vec<Multiaddr>,
     /// The channel on which a caller waits for the result.
     reply: Option<ReplySender<NodeId, DialError>>,
-    /// Whether the node is connected already, but over a longer route.
+    /// Whether the node may be connected already, but over a longer route or one that has fallen silent.
     replaces_connection: bool,
 }
 
@@ -207,6 +208,13 @@ impl<'a> SwarmTask<'a> {
                 self.leave_last_resort_relays();
             }
             NetworkCommand::SetMembers(list) => {
+                let links = &self.state.links;
+                links.retain_members(|node| list.members.contains_key(node));
+                if !list.is_large() {
+                    for node in list.members.keys() {
+                        links.expect_connection(*node);
+                    }
+                }
                 self.state.dialer.set_members(list);
                 self.dial_due();
                 self.publish_status();
@@ -214,6 +222,7 @@ impl<'a> SwarmTask<'a> {
             NetworkCommand::RequestConnection(nodes, reply) => {
                 let _ = reply.send(self.request_connection(&nodes));
             }
+            NetworkCommand::Redial(node) => self.redial(node),
             NetworkCommand::RedialAll => self.on_network_change(),
             NetworkCommand::Ban(node, time, why) => self.ban(node, time, why),
             // The loop ends before it gets here.
@@ -396,6 +405,7 @@ impl<'a> SwarmTask<'a> {
     }
 
     fn on_tick(&mut self) {
+        self.state.links.tick();
         let now = (Instant::now(), SystemTime::now());
         let ran = now.0.duration_since(self.clocks.0);
         let wall_elapsed = now.1.duration_since(self.clocks.1).unwrap_or(ran);

@@ -215,6 +215,11 @@ impl PeerAccessControl for ChunkReuseChecker {
     }
 }
 
+/// Returns whether Nix can get the path without the cluster, because a public cache or an upstream has signed it.
+pub(crate) fn is_publicly_signed(local: &LocalNode, cache: &Cache, info: &PathInfo) -> bool {
+    local.nix_store.is_publicly_signed(info) || is_upstream(local, cache, info)
+}
+
 /// Returns whether an upstream that is configured for the cache has signed the path, so that it could be fetched again.
 pub(crate) fn is_upstream(local: &LocalNode, cache: &Cache, info: &PathInfo) -> bool {
     let all = local.config.upstreams.iter();

@@ -41,11 +41,27 @@ impl ClusterContext {
         node: NodeId,
         request: R,
     ) -> Result<R::Response, CallError> {
-        self.call_with_observer(node, request, None).await
+        self.exchange_messages(node, request, None).await
     }
 
-    /// Like `call`, and tells `observer` of the response's progress.
-    pub(crate) async fn call_with_observer<R: PeerRequest>(
+    /// Like `call`, for a request to which a responsive member replies at once. Without a reply, the member soon counts
+    /// as out of reach. `observer` is told of the response's progress.
+    pub(crate) async fn call_prompt<R: PeerRequest>(
+        &self,
+        node: NodeId,
+        request: R,
+        observer: Option<Arc<dyn ResponseObserver>>,
+    ) -> Result<R::Response, CallError> {
+        let expected = self.network.link(node).expect_reply();
+        let response = self.exchange_messages(node, request, observer).await;
+        // A member that drops a request has been heard too.
+        if let Ok(_) | Err(CallError::Reply | CallError::Request(RequestError::Failed)) = response {
+            expected.mark_arrived();
+        }
+        response
+    }
+
+    async fn exchange_messages<R: PeerRequest>(
         &self,
         node: NodeId,
         request: R,

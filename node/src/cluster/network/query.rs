@@ -107,7 +107,7 @@ pub(crate) enum PeerQuery {
     /// Joins the *crowd*: the queue of nearby nodes that fetch paths from the peer which a public cache has too. They
     /// share an internet line, so they take turns to test if that cache is faster. The reply is the sender's position.
     EnterCrowd,
-    /// Queries to how many other members the peer is sending NARs, to tell a busy peer from a slow one.
+    /// Version 0.8 sends this instead of `EnterCrowd` to tell a busy peer from a slow one. It gets only the count.
     OtherRecipients,
 }
 

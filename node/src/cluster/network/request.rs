@@ -387,22 +387,13 @@ request! {
     receive PeerReply::Pushing => ();
 }
 
-/// Joins the queue in which members that share an internet line take turns to test the speed of a public cache.
+/// Joins a member's queue of the neighbours that fetch from it, which tells how many share its bandwidth.
 #[derive(Clone)]
 pub(crate) struct JoinSpeedTestQueue;
 request! {
     JoinSpeedTestQueue => SpeedTestPosition, CONNECTED_ONLY;
     send JoinSpeedTestQueue => PeerQuery::EnterCrowd;
     receive PeerReply::EnterCrowd(position) => position;
-}
-
-/// Queries to how many other members a member is sending NARs, to tell a busy one from a slow one.
-#[derive(Clone)]
-pub(crate) struct CountOtherRecipients;
-request! {
-    CountOtherRecipients => u32, CONNECTED_ONLY;
-    send CountOtherRecipients => PeerQuery::OtherRecipients;
-    receive PeerReply::OtherRecipients(count) => count;
 }
 
 fn decode_records(messages: Vec<Option<Bytes>>) -> Vec<PathRecord> {

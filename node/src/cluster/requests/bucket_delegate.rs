@@ -59,7 +59,7 @@ impl ClusterContext {
     /// Connects to responsive bucket readers if needed, and returns those to try, by their network distance (`tier`).
     async fn reachable_bucket_readers(&self, cache: CacheId) -> Vec<NodeId> {
         let mut nodes = self.bucket_readers(cache);
-        nodes.retain(|node| !self.network.link(*node).is_asleep());
+        nodes.retain(|node| self.is_reachable(*node) || !self.is_open(node));
         if !nodes.is_empty() {
             self.network.reach(&nodes).await;
         }
@@ -76,11 +76,8 @@ impl ClusterContext {
 
     async fn request_offer(&self, node: NodeId, request: BucketServeRequest) -> Option<NodeId> {
         let link = self.network.link(node);
-        let Ok(reply) = link.wait(REPLY_TIMEOUT, self.call(node, request)).await else {
-            // This marks the member as unresponsive, so that further lookups do not wait for it.
-            link.record_client_failure();
-            return None;
-        };
+        let call = self.call_prompt(node, request, None);
+        let reply = link.wait(REPLY_TIMEOUT, call).await.ok()?;
         (reply == Ok(true)).then_some(node)
     }
 }

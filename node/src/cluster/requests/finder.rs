@@ -1,7 +1,7 @@
 //! Finds a path in the cluster: first in the *directory*, this node's copy of the records that members spread by
 //! gossip, and then by a query to the peers.
 //!
-//! Peers are queried if the directory does not have the path, or no *holder* (a member with its NAR) is connected.
+//! Peers are queried if the directory does not have the path, or no *holder* (a member with its NAR) responds.
 //! Concurrent callers share one query per path, and their queries share one request per peer. At the deadline the
 //! caller gets a miss, but the query continues so that a retry sees its result.
 //!
@@ -13,8 +13,8 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use attic_p2p::fetch::STALLED_AFTER;
 use attic_p2p::ids::{CacheId, NodeId};
+use attic_p2p::link::Reachability;
 use attic_p2p::placement::rank;
 use attic_p2p::record::PathRecord;
 use attic_store::{NarHash, StorePathHash};
@@ -25,13 +25,13 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout, timeout_at};
 use tracing::instrument;
 
+use crate::api::diagnosis::MissReason;
 use crate::cluster::directory::view::{DirectoryView, PathKey, key_of};
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::query::HASHES_MAX;
 use crate::cluster::network::request::LookUpPaths;
 use crate::cluster::requests::push_notices::PushWatchRegistry;
 use crate::cluster::requests::startup_sync::StartupSync;
-use crate::sys::clock::unix_now;
 use crate::sys::log::REQUEST_SPAN_TARGET;
 use crate::sys::task::{blocking, spawn};
 
@@ -56,11 +56,8 @@ pub(crate) struct FinderState {
     results: VecDeque<CachedPeerRecord>,
     /// Local removals that the directory may not reflect yet.
     removed: BTreeMap<PathKey, Instant>,
-    /// When a connected peer failed to deliver a NAR to a client. Any valid record from it clears its entries.
+    /// When a peer that responds did not have a NAR that it had announced. Any valid record from it clears its entries.
     undelivered: BTreeMap<(NodeId, NarHash), Instant>,
-    /// The offline holders for which a client has waited in vain, and when (Unix time). Unlike `Instant`, that advances
-    /// while this machine sleeps, so the entries have expired when it wakes up and the holders may be back.
-    missed_holders: BTreeMap<NodeId, u64>,
 }
 
 struct CachedPeerRecord {
@@ -79,14 +76,18 @@ impl PathFinder {
         &self,
         cache: CacheId,
         hash: StorePathHash,
-    ) -> Option<Arc<PathRecord>> {
+    ) -> Result<Arc<PathRecord>, MissReason> {
         self.sync.look_up(|| self.look_up(cache, hash)).await
     }
 
-    async fn look_up(&self, cache: CacheId, hash: StorePathHash) -> Option<Arc<PathRecord>> {
+    async fn look_up(
+        &self,
+        cache: CacheId,
+        hash: StorePathHash,
+    ) -> Result<Arc<PathRecord>, MissReason> {
         let deadline = tokio::time::Instant::now() + self.deadline;
         if self.is_hidden(cache, &hash) {
-            return None;
+            return Err(MissReason::Removed);
         }
         let mut announced = Vec::new();
         // Most lookups are misses. Those read no log, and so need no blocking thread.
@@ -99,17 +100,34 @@ impl PathFinder {
         let queried = self.found_by_query(cache, &hash);
         let mut known = announced.iter().cloned().chain(queried);
         if let Some(record) = known.find(|record| self.is_offered(&record.info.nar_hash)) {
-            return Some(record);
+            return Ok(record);
         }
         // No peer offers any version, but this node may be able to serve the preferred one itself.
-        if let Some(record) = announced.into_iter().next()
-            && self.has_local_nar(&record).await
+        if let Some(record) = announced.first()
+            && self.has_local_nar(record).await
         {
-            return Some(record);
+            return Ok(Arc::clone(record));
         }
-        let mut query = self.query((cache, hash))?;
-        let found = timeout_at(deadline, query.wait_for(Option::is_some)).await;
-        found.ok()?.ok()?.clone()
+        let mut reason = MissReason::Unknown;
+        if !self.context.network.status().peers.is_empty() {
+            let mut query = self.query((cache, hash)).ok_or(MissReason::Busy)?;
+            match timeout_at(deadline, query.wait_for(Option::is_some)).await {
+                Ok(Ok(found)) => return found.clone().ok_or(reason),
+                Ok(Err(_)) => {}
+                Err(_) => reason = MissReason::NoReply,
+            }
+        }
+        let has_holder =
+            |record: &Arc<PathRecord>| !self.candidates(&record.info.nar_hash).is_empty();
+        Err(if announced.iter().any(has_holder) {
+            MissReason::HoldersUnreachable
+        } else if !announced.is_empty() {
+            MissReason::Undelivered
+        } else if self.context.view.removal_reason(cache, &hash).is_some() {
+            MissReason::Removed
+        } else {
+            reason
+        })
     }
 
     /// Returns whether this node stores the NAR for another path of the same cache. It then counts as a holder, and may
@@ -135,7 +153,8 @@ impl PathFinder {
         cache: CacheId,
         hash: StorePathHash,
     ) -> Option<Arc<PathRecord>> {
-        let record = self.sync.look_up(|| self.in_directory(cache, hash)).await?;
+        let look_up = || async { self.in_directory(cache, hash).await.ok_or(()) };
+        let record = self.sync.look_up(look_up).await.ok()?;
         if self.is_hidden(cache, &hash) {
             return None;
         }
@@ -150,7 +169,7 @@ impl PathFinder {
     ) -> Option<Arc<PathRecord>> {
         match self.find_announced(cache, hash).await {
             Some(record) => Some(record),
-            None => self.find_path(cache, hash).await,
+            None => self.find_path(cache, hash).await.ok(),
         }
     }
 
@@ -183,13 +202,14 @@ impl PathFinder {
                 named.or_else(|| view.nar_path(cache, &nar)).map(Arc::new)
             });
             let record = (announced.await).or_else(|| self.nar_found_by_query(cache, nar));
-            record.filter(|record| !self.is_hidden(cache, record.info.path.hash()))
+            let record = record.filter(|record| !self.is_hidden(cache, record.info.path.hash()));
+            record.ok_or(())
         };
-        self.sync.look_up(look_up).await
+        self.sync.look_up(look_up).await.ok()
     }
 
-    /// Returns the connected holders of a NAR.
-    pub(crate) fn holders(&self, nar: &NarHash) -> Vec<NodeId> {
+    /// Returns the holders of a NAR, whether or not they are connected.
+    pub(crate) fn all_holders(&self, nar: &NarHash) -> Vec<NodeId> {
         let mut holders = self.context.view.holders(nar);
         for reply in &self.state.lock().results {
             if reply.record.info.nar_hash == *nar {
@@ -198,33 +218,43 @@ impl PathFinder {
         }
         holders.sort();
         holders.dedup();
-        holders.retain(|node| self.context.is_connected(node));
         holders
     }
 
-    /// Returns whether a holder has a connection (`is_open`), but none that can carry NARs (`is_connected`). That is
-    /// the case for a member of an older release behind a relay.
-    pub(crate) fn has_unusable_holder(&self, nar: &NarHash) -> bool {
+    /// Returns the connected holders of a NAR, except those that are given up.
+    pub(crate) fn holders(&self, nar: &NarHash) -> Vec<NodeId> {
         let context = &self.context;
-        context
-            .view
-            .holders(nar)
-            .iter()
-            .any(|node| context.is_open(node) && !context.is_connected(node))
+        let mut holders = self.all_holders(nar);
+        holders.retain(|node| {
+            context.is_connected(node) && context.reachability(*node) != Reachability::GivenUp
+        });
+        holders
     }
 
-    /// Returns whether the NAR has a connected holder that has not recently failed a client.
-    pub(crate) fn is_offered(&self, nar: &NarHash) -> bool {
-        !self.filter_responsive(nar, self.holders(nar)).is_empty()
+    /// Returns all holders of a NAR, except those that have lately turned out not to have it.
+    pub(crate) fn candidates(&self, nar: &NarHash) -> Vec<NodeId> {
+        let mut holders = self.all_holders(nar);
+        let undelivered = &self.state.lock().undelivered;
+        holders.retain(|node| {
+            undelivered
+                .get(&(*node, *nar))
+                .is_none_or(|at| at.elapsed() >= UNDELIVERED_TTL)
+        });
+        holders
+    }
+
+    fn is_offered(&self, nar: &NarHash) -> bool {
+        let mut holders = self.candidates(nar).into_iter();
+        holders.any(|node| self.context.is_reachable(node))
     }
 
     /// Returns the holders to dial in a cluster too large for a full mesh. Those on Wi-Fi or paused by a user go last.
     /// Each node ranks them in its own fixed order, so a closure needs few connections, and the load is spread.
     pub(crate) fn holders_to_dial(&self, nar: &NarHash) -> Vec<NodeId> {
         let context = &self.context;
-        let mut holders = self.filter_responsive(nar, context.view.holders(nar));
-        // This drops the holders whose existing connection cannot carry NARs.
-        holders.retain(|node| context.is_connected(node) || !context.is_open(node));
+        let mut holders = self.candidates(nar);
+        // This drops the holders whose existing connection is silent or cannot carry NARs.
+        holders.retain(|node| context.is_reachable(*node) || !context.is_open(node));
         // A popular NAR has many holders. If two are connected, ranking all the others would be wasted work.
         let connected = holders.iter().filter(|node| context.is_connected(node));
         if connected.count() > 1 {
@@ -236,53 +266,15 @@ impl PathFinder {
         holders
     }
 
-    /// Drops the holders that have been silent for long (`is_asleep`), or have recently failed to deliver this NAR.
-    fn filter_responsive(&self, nar: &NarHash, mut holders: Vec<NodeId>) -> Vec<NodeId> {
-        holders.retain(|node| !self.context.network.link(*node).is_asleep());
-        let undelivered = &self.state.lock().undelivered;
-        holders.retain(|node| {
-            undelivered
-                .get(&(*node, *nar))
-                .is_none_or(|at| at.elapsed() >= UNDELIVERED_TTL)
-        });
-        holders
-    }
-
-    /// Records that a client received nothing from a NAR's holders. To keep further clients from waiting too, these
-    /// holders are skipped for a while: for this NAR, and for all NARs if their link has stalled. If none of them is
-    /// connected, they go into `missed_holders` instead.
-    pub(crate) fn mark_holders_unresponsive(&self, nar: &NarHash) {
-        let holders = self.holders(nar);
-        if holders.is_empty() {
-            let absent = self.context.view.holders(nar);
-            let missed_holders = &mut self.state.lock().missed_holders;
-            missed_holders.retain(|_, at| is_recent(*at));
-            missed_holders.extend(absent.into_iter().map(|node| (node, unix_now())));
-        }
+    /// Records that the holders that respond did not deliver a NAR, so that its narinfo is no longer served for them.
+    pub(crate) fn mark_undelivered(&self, nar: &NarHash) {
+        let mut holders = self.all_holders(nar);
+        holders.retain(|node| self.context.is_reachable(*node));
         let undelivered = &mut self.state.lock().undelivered;
         undelivered.retain(|_, at| at.elapsed() < UNDELIVERED_TTL);
         for node in holders {
             undelivered.insert((node, *nar), Instant::now());
-            let link = self.context.network.link(node);
-            if link.silence() >= STALLED_AFTER {
-                link.record_client_failure();
-            }
         }
-    }
-
-    /// Returns whether a client has recently waited in vain for each holder of a NAR to connect.
-    pub(crate) fn has_missed_holders(&self, nar: &NarHash) -> bool {
-        let holders = self.context.view.holders(nar);
-        let missed_holders = &self.state.lock().missed_holders;
-        !holders.is_empty()
-            && holders
-                .iter()
-                .all(|node| missed_holders.get(node).is_some_and(|at| is_recent(*at)))
-    }
-
-    /// Forgets earlier waits for this member, so that clients wait for it again the next time it is offline.
-    pub(crate) fn on_peer_connected(&self, node: &NodeId) {
-        self.state.lock().missed_holders.remove(node);
     }
 
     /// Returns whether a peer recently returned this record. The directory may not have it yet.
@@ -347,14 +339,13 @@ impl PathFinder {
         self.context.view.accepts_reply(&record).then_some(record)
     }
 
-    /// Joins the running query for a path, or starts one. Returns `None` without peers, or with too many queries.
+    /// Joins the running query for a path, or starts one. Returns `None` if there are too many.
     fn query(&self, key: PathKey) -> Option<watch::Receiver<Option<Arc<PathRecord>>>> {
         let mut state = self.state.lock();
         if let Some(result) = state.queries.get(&key) {
             return Some(result.clone());
         }
-        let has_peers = !self.context.network.status().peers.is_empty();
-        if !has_peers || state.queries.len() >= QUERIES_MAX {
+        if state.queries.len() >= QUERIES_MAX {
             return None;
         }
         let (done, result) = watch::channel(None);
@@ -429,8 +420,8 @@ impl QuerySender {
         let mut requests: FuturesUnordered<_> = hashes
             .into_iter()
             .map(|(node, hashes)| async move {
-                let reply = context.call(node, LookUpPaths { cache, hashes }).await;
-                (node, reply)
+                let request = LookUpPaths { cache, hashes };
+                (node, context.call_prompt(node, request, None).await)
             })
             .collect();
         let mut timer = pin!(sleep(self.late_after));
@@ -551,18 +542,13 @@ fn verify_record(view: &DirectoryView, record: PathRecord) -> Option<Arc<PathRec
     view.accepts_reply(&record).then(|| Arc::new(record))
 }
 
-fn is_recent(at: u64) -> bool {
-    unix_now().abs_diff(at) < MISSED_TTL.as_secs()
-}
-
 /// A query waits at most this long for the previous request. On a LAN the reply comes sooner.
 const GATHER_MAX: Duration = Duration::from_millis(1);
 const QUERIED_PEERS_MAX: usize = 8;
-/// At most this many lookups are in flight. Beyond that, a path missing from the directory is a miss.
+/// At most this many lookups are in flight. Further ones have to be repeated.
 const QUERIES_MAX: usize = 1024;
 /// A cached reply must live longer than gossip takes to deliver the record.
 const CACHED_TTL: Duration = Duration::from_secs(30);
-const MISSED_TTL: Duration = Duration::from_secs(600);
 const UNDELIVERED_TTL: Duration = Duration::from_secs(60);
 /// At most this many replies are cached, and this many paths of one removal are hidden.
 const CACHED_MAX: usize = 1024;

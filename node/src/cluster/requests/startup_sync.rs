@@ -28,13 +28,13 @@ impl StartupSync {
     }
 
     /// Runs a lookup. If it misses during the sync, this waits for the end of the sync and runs it again.
-    pub(crate) async fn look_up<T, F: Future<Output = Option<T>>>(
+    pub(crate) async fn look_up<T, E, F: Future<Output = Result<T, E>>>(
         &self,
         try_find: impl Fn() -> F,
-    ) -> Option<T> {
+    ) -> Result<T, E> {
         let was_over = self.is_over();
         let found = try_find().await;
-        if found.is_some() || was_over {
+        if found.is_ok() || was_over {
             return found;
         }
         self.wait().await;

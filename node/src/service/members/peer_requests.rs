@@ -161,11 +161,9 @@ fn respond_blocking(cluster: &Arc<Cluster>, from: NodeId, query: PeerQuery) -> O
             let position = cluster.exchange.test_queue().enter(from, Instant::now());
             Some(PeerReply::EnterCrowd(position))
         }
-        // The number of other members that this node is sending NARs to lets the sender tell busy from slow.
         PeerQuery::OtherRecipients => {
-            let traffic = cluster.exchange.traffic();
-            let count = traffic.count_other_recipients(from, Instant::now());
-            Some(PeerReply::OtherRecipients(count))
+            let position = cluster.exchange.test_queue().enter(from, Instant::now());
+            Some(PeerReply::OtherRecipients(position.others))
         }
         PeerQuery::Clock => Some(PeerReply::Clock(unix_now())),
         PeerQuery::Countersign { cache, hashes } => {

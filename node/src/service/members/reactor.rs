@@ -46,7 +46,6 @@ async fn handle_queue(
             }
             ReactorEvent::PeerUp(node) => {
                 tracing::debug!(%node, "connected");
-                cluster.finder.on_peer_connected(&node);
                 events.send(ClusterEvent::PeerConnected);
                 events.send(ClusterEvent::PeersChanged);
                 // The new peer may still need keys of caches, which this step grants.

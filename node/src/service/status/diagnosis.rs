@@ -10,7 +10,7 @@ use attic_store::{Signature, StorePathHash};
 use futures::future::join_all;
 use tokio::time::timeout;
 
-use crate::api::diagnosis::{PathDiagnosis, PathOfferStatus, ServedPath};
+use crate::api::diagnosis::{MissReason, PathDiagnosis, PathOfferStatus, ServedPath};
 use crate::api::failure::Failure;
 use crate::api::own_builds::{OnlyHereReason, UnreplicatedBuilds};
 use crate::auth::Caller;
@@ -19,7 +19,7 @@ use crate::cluster::network::nix_store_query::{NixStoreQuery, NixStoreReply};
 use crate::metrics::Origin;
 use crate::nix_store::push_policy::local_builds::is_packages_only;
 use crate::push_queue::kept_local;
-use crate::resolve::OwnNixStoreUse;
+use crate::resolve::{Miss, OwnNixStoreUse};
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::service::push::own_builds;
@@ -29,7 +29,7 @@ use crate::sys::clock::unix_now;
 use crate::sys::random::random;
 use crate::sys::task::blocking;
 
-/// Looks for a path on this node's disk and at its sources. If none has it, queries the members for the reason.
+/// Looks for a path on this node's disk and at its sources. If none has it, names the members concerned.
 /// `own` says whether this machine's Nix store is a source. Its unshared paths look absent to all but the admin.
 pub(crate) async fn diagnose(
     services: &Arc<Services>,
@@ -55,16 +55,18 @@ pub(crate) async fn diagnose(
     {
         own_store = PathOfferStatus::Absent;
     }
-    let (mut served, origin) = match row? {
+    let found = match row? {
         Some(row) => {
             let served = ServedPath {
                 is_in_cache: true,
                 ..ServedPath::new("this node's disk", row.info)
             };
-            (Some(served), None)
+            Ok((served, Origin::Local))
         }
-        None => find_at_source(services, &cache, hash, own).await.unzip(),
+        None => find_at_source(services, &cache, hash, own).await,
     };
+    let miss = found.as_ref().err().map(|miss| miss.reason());
+    let (mut served, origin) = found.ok().unzip();
     if is_outsider(caller, &cache) {
         return Ok(PathDiagnosis {
             served,
@@ -85,6 +87,7 @@ pub(crate) async fn diagnose(
     }
     let mut diagnosis = PathDiagnosis {
         served,
+        miss,
         own_store,
         ..PathDiagnosis::default()
     };
@@ -96,8 +99,12 @@ pub(crate) async fn diagnose(
         let mut offers = diagnosis.stores.iter().map(|(_, offer)| offer);
         if !offers.any(|offer| matches!(offer, PathOfferStatus::Offered(_))) {
             diagnosis.served = None;
+            diagnosis.miss.get_or_insert(MissReason::Unknown);
         }
-        diagnosis.bucket_readers = bucket_readers(&cluster, shared.id, hash).await;
+        if miss == Some(MissReason::BucketUnreachable) {
+            let readers = cluster.context.bucket_readers(shared.id).into_iter();
+            diagnosis.bucket_readers = Some(readers.map(|node| cluster.name_of(node)).collect());
+        }
     }
     if diagnosis.served.is_none() {
         let reason = services
@@ -185,12 +192,16 @@ async fn query_members(
         (context.view.path(cache, &hash), members, audience)
     })
     .await;
-    let holders: Vec<NodeId> = record
-        .iter()
-        .flat_map(|record| cluster.view.holders(&record.info.nar_hash))
-        .collect();
-    for &node in &holders {
-        if !cluster.context.is_connected(&node) {
+    let holders = match record {
+        Some(record) if diagnosis.miss >= Some(MissReason::HoldersUnreachable) => {
+            cluster.finder.candidates(&record.info.nar_hash)
+        }
+        Some(_) | None => Vec::new(),
+    };
+    for node in holders {
+        if cluster.context.is_connected(&node) {
+            diagnosis.silent_holders.push(cluster.name_of(node));
+        } else {
             diagnosis.absent_holders.push(cluster.name_of(node));
             let reason = describe_unreachable(cluster, node);
             diagnosis.unreachable_holders.extend(reason);
@@ -215,10 +226,6 @@ async fn query_members(
     };
     let replies = join_all(members.iter().copied().map(query)).await;
     for (node, reply) in members.into_iter().zip(replies) {
-        let is_silent = reply.is_none() && cluster.context.is_connected(&node);
-        if is_silent && holders.contains(&node) {
-            diagnosis.silent_holders.push(cluster.name_of(node));
-        }
         match reply {
             Some(NixStoreReply::Explanation(offer)) => {
                 diagnosis.stores.push((cluster.name_of(node), offer))
@@ -231,20 +238,6 @@ async fn query_members(
             }
         }
     }
-}
-
-/// Names the members that could read the path from the bucket for this node. `None` if the bucket does not have it.
-async fn bucket_readers(
-    cluster: &Cluster,
-    cache: CacheId,
-    hash: StorePathHash,
-) -> Option<Vec<String>> {
-    let view = cluster.view.clone();
-    if !blocking(move || view.may_be_durable(cache, hash)).await {
-        return None;
-    }
-    let readers = cluster.context.bucket_readers(cache).into_iter();
-    Some(readers.map(|node| cluster.name_of(node)).collect())
 }
 
 /// Returns "name (reason)" for a member that is online but cannot exchange paths with this node (not `is_connected`).
@@ -269,7 +262,7 @@ async fn find_at_source(
     cache: &Arc<Cache>,
     hash: StorePathHash,
     own: OwnNixStoreUse,
-) -> Option<(ServedPath, Origin)> {
+) -> Result<(ServedPath, Origin), Miss> {
     let path = services.resolver.resolve_path(cache, hash, own).await?;
     let sides = services.resolver.sides(cache, &path, own).await;
     let config = &services.local.config;
@@ -292,7 +285,7 @@ async fn find_at_source(
         let text = "A public cache has signed it, but is not tried, because `pull-through.public-caches` is false";
         served.other_source = Some(text.to_owned());
     }
-    Some((served, path.origin))
+    Ok((served, path.origin))
 }
 
 /// Notes in `served` why the public cache cannot deliver the path, or else which side is the `other_source`. If the
@@ -304,13 +297,13 @@ async fn describe_public_cache(served: &mut ServedPath, sides: &RaceSources) {
     // The narinfo may be a cached one, so a current fault takes precedence over finding it.
     served.other_source_fault = match (sides.public_cache.public_cache_error(), found) {
         (Some(fault), _) => Some(format!("the node cannot use {public_cache}: {fault}")),
-        (None, Ok(None)) => Some(format!(
+        (None, Ok(Err(_))) => Some(format!(
             "{public_cache} has signed it, but does not offer it"
         )),
         (None, Err(_)) => Some(format!(
             "{public_cache} has signed it, but does not answer in time"
         )),
-        (None, Ok(Some(_))) => None,
+        (None, Ok(Ok(_))) => None,
     };
     if served.other_source_fault.is_some() {
         return;

@@ -3,11 +3,12 @@
 //! `Site` (direct, but not near), `Wan` (relayed), `Origin` (the bucket) and `Paused` (a member that serves only as a
 //! last resort). All but `Lan` and `Origin` count as *far*.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 
 use attic_p2p::fetch::SourceTier;
 use attic_p2p::ids::NodeId;
+use attic_p2p::link::Reachability;
 use attic_p2p::placement::rank;
 use attic_store::{ChunkId, Lease, PathInfo, StorePath};
 use futures::future::BoxFuture;
@@ -36,10 +37,22 @@ pub(crate) trait HolderLookup: Send + Sync + 'static {
         Vec::new()
     }
 
-    /// Finds a peer that agrees to read the NAR from the bucket, if this node cannot reach the bucket.
+    /// Finds a peer that agrees to read the NAR from the bucket, if this node cannot do so itself.
     fn delegate(self: Arc<Self>, _nar: AnnouncedNar) -> BoxFuture<'static, Option<NodeId>> {
         Box::pin(async { None })
     }
+
+    /// Returns whether a holder or one of `delegates` is out of reach, but worth waiting for.
+    fn is_any_awaited(&self, _nar: &AnnouncedNar, _delegates: &BTreeSet<NodeId>) -> bool {
+        false
+    }
+
+    fn is_given_up(&self, _node: NodeId) -> bool {
+        false
+    }
+
+    /// Finds out in the background whether a peer that has stalled responds again.
+    fn probe(&self, _node: NodeId) {}
 
     /// Returns how near a node is, or `None` if it is not connected.
     fn tier(&self, node: &NodeId) -> Option<SourceTier>;
@@ -83,9 +96,9 @@ pub(crate) struct ClusterHolders {
 }
 
 impl ClusterHolders {
-    fn is_bucket_reachable(&self) -> bool {
+    fn readable_bucket(&self) -> Option<&Arc<SharedBucket>> {
         let bucket = self.bucket.as_ref();
-        bucket.is_some_and(|bucket| bucket.is_reachable())
+        bucket.filter(|bucket| bucket.is_reachable() && !bucket.is_index_deferred())
     }
 
     /// Returns a store path that has the NAR, from a peer's recent reply or from the directory. This blocks the thread.
@@ -129,7 +142,7 @@ impl HolderLookup for ClusterHolders {
         }
         let mut sources = self.context.source_tiers(&self.finder.holders(&nar.nar));
         self.slow_holders.adjust_tiers(&mut sources);
-        if self.is_bucket_reachable() {
+        if self.readable_bucket().is_some() {
             sources.push((BUCKET, SourceTier::Origin));
         }
         sources
@@ -154,11 +167,36 @@ impl HolderLookup for ClusterHolders {
 
     fn delegate(self: Arc<Self>, nar: AnnouncedNar) -> BoxFuture<'static, Option<NodeId>> {
         Box::pin(async move {
-            if self.is_bucket_reachable() {
+            if self
+                .readable_bucket()
+                .is_some_and(|bucket| bucket.is_indexed())
+            {
                 return None;
             }
-            self.context.find_bucket_delegate(&nar).await
+            let delegate = self.context.find_bucket_delegate(&nar).await;
+            if delegate.is_none()
+                && let Some(bucket) = &self.bucket
+            {
+                bucket.request_index();
+            }
+            delegate
         })
+    }
+
+    fn is_any_awaited(&self, nar: &AnnouncedNar, delegates: &BTreeSet<NodeId>) -> bool {
+        let mut nodes = self.finder.all_holders(&nar.nar);
+        nodes.extend(delegates);
+        self.context.is_any_awaited(&nodes)
+    }
+
+    fn is_given_up(&self, node: NodeId) -> bool {
+        node != BUCKET && self.context.reachability(node) == Reachability::GivenUp
+    }
+
+    fn probe(&self, node: NodeId) {
+        if node != BUCKET {
+            self.context.probe(&[node]);
+        }
     }
 
     fn tier(&self, node: &NodeId) -> Option<SourceTier> {

@@ -134,7 +134,7 @@ impl ManifestRequests {
         }
     }
 
-    /// Keeps waiting for a peer whose stream broke and may resume, unless there was no progress for 30 s (`RATE_SPAN`).
+    /// Keeps waiting for a peer that may resume, unless there was no progress for 30 s (`RATE_SPAN`).
     pub(super) fn defer(&mut self) {
         if self.progressed_at.elapsed() < RATE_SPAN {
             self.deferred_at = Instant::now();

@@ -2,6 +2,7 @@
 //!
 //! Bytes between two wireless members cross the air twice. On a busy access point every holder looks slow, and turning
 //! to wireless members would only add to the load. So a holder is judged by its rate for all its recipients together.
+//! Those are the neighbours in its [queue](crate::exchange::speed_test_queue), which they join if they find it slow.
 
 use std::cell::LazyCell;
 use std::collections::BTreeMap;
@@ -16,7 +17,7 @@ use parking_lot::Mutex;
 
 use crate::cluster::network::call::CallError;
 use crate::cluster::network::context::ClusterContext;
-use crate::cluster::network::request::CountOtherRecipients;
+use crate::cluster::network::request::JoinSpeedTestQueue;
 use crate::exchange::ChunkExchange;
 use crate::sys::task::spawn;
 
@@ -48,20 +49,21 @@ impl SlowHolderDetector {
     /// slow even if it served only this node, and wireless members are much faster or not measured yet.
     pub(super) fn adjust_tiers(&self, holders: &mut [(NodeId, SourceTier)]) {
         let is_wireless = |(_, tier): &(NodeId, SourceTier)| *tier == SourceTier::Wireless;
-        if !holders.iter().any(is_wireless) {
+        let has_rival = holders.iter().any(is_wireless);
+        // A wireless node is counted even without a rival, since the others must know of it by the time they have one.
+        if !has_rival && !self.context.view.is_wireless(self.context.me) {
             return;
         }
         let rivals = LazyCell::new(|| self.wireless_speeds());
-        let is_outrun = |node: &NodeId, recipients| {
-            let speed = self.exchange.speed(node).unwrap_or_default();
-            speed.is_outrun(recipients, || rivals.clone(), Instant::now())
-        };
+        let now = Instant::now();
         for (node, tier) in holders {
+            let speed = self.exchange.speed(node).unwrap_or_default();
             // The test with one recipient comes first, so that a fast holder is never queried for its count.
             if *tier == SourceTier::Lan
-                && is_outrun(node, 1)
+                && speed.is_outrun(1, Vec::new, now)
                 && let Some(recipients) = self.recipients(*node)
-                && is_outrun(node, recipients)
+                && has_rival
+                && speed.is_outrun(recipients, || rivals.clone(), now)
             {
                 *tier = SourceTier::Site;
             }
@@ -92,8 +94,8 @@ impl SlowHolderDetector {
             let last_count = load.recipients;
             // This task ends with the deadline of its request.
             spawn(async move {
-                let recipients = match context.call(node, CountOtherRecipients).await {
-                    Ok(others) => Some(others.saturating_add(1)),
+                let recipients = match context.call(node, JoinSpeedTestQueue).await {
+                    Ok(position) => Some(position.others.saturating_add(1)),
                     // An older member drops the query, and counts as serving only this node.
                     Err(CallError::Request(RequestError::Failed)) => last_count.or(Some(1)),
                     // Queries time out when the Wi-Fi is congested, which does not mean that the others have left.
@@ -110,4 +112,4 @@ impl SlowHolderDetector {
     }
 }
 
-const QUERY_EVERY: Duration = Duration::from_secs(2);
+const QUERY_EVERY: Duration = Duration::from_millis(500);

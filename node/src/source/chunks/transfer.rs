@@ -163,7 +163,7 @@ impl RunningChunkTransfer {
                 }
                 self.request_manifest(&mut requests);
             }
-            if self.is_resuming() {
+            if self.has_searched && self.is_resuming() {
                 requests.defer();
             }
             if requests.has_failed() {
@@ -365,6 +365,7 @@ impl RunningChunkTransfer {
                 () = self.holders_changed.next() => self.find_peers(),
                 () = context.capacity_freed.notified(), if is_idle => scheduler.on_capacity_freed(),
                 () = sleep_until(search_at) => {
+                    self.check_silent_peers(scheduler);
                     self.find_peers();
                     // While peers are only busy or reconnecting, neither the clients nor the scheduler should give up.
                     self.download.set_queued(self.peers.values().any(TransferPeer::is_delivering));
@@ -408,11 +409,31 @@ impl RunningChunkTransfer {
         others.any(|other| other.is_worth_awaiting_before(peer.tier))
     }
 
-    /// Returns whether a holder's stream has just broken although it is still connected, as after a change of route.
+    /// Probes the peers that have stalled, so that they get work again once they respond, and drops the given-up ones.
+    fn check_silent_peers(&mut self, scheduler: &mut ChunkScheduler) {
+        let holders = &self.context.holders;
+        for node in scheduler.fetch.stalled_sources() {
+            holders.probe(node);
+        }
+        self.peers.retain(|&node, _| {
+            let is_given_up = holders.is_given_up(node);
+            if is_given_up {
+                scheduler.step(FetchEvent::SourceGone { node });
+            }
+            !is_given_up
+        });
+    }
+
+    /// Returns whether a holder is out of reach but awaited, or is connected and has just lost its stream.
     fn is_resuming(&self) -> bool {
-        self.stream_broke_at.iter().any(|(node, at)| {
+        let has_lost_stream = self.stream_broke_at.iter().any(|(node, at)| {
             at.elapsed() < RESUME_MAX && self.context.exchange.speed(node).is_some()
-        })
+        });
+        has_lost_stream
+            || self
+                .context
+                .holders
+                .is_any_awaited(&self.nar, &self.delegates)
     }
 
     fn are_holders_far(&self) -> bool {

@@ -1,7 +1,7 @@
 //! Sends requests to one member's Nix store, and decides how long lookups and downloads wait for the replies.
 //!
 //! A NAR arrives in *pieces* of 512 KiB, and the *window* limits how many are in flight. A member that owes a reply and
-//! sends nothing counts as *silent* after the timeout of lookups, and as *asleep* after the longer one of downloads.
+//! sends nothing counts as *silent* after the timeout of lookups, which then skip it.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use std::time::Duration;
 use attic_p2p::control::{REQUEST_DEADLINE, ResponseObserver};
 use attic_p2p::fetch::SourceTier;
 use attic_p2p::ids::NodeId;
-use attic_p2p::link::PeerLink;
+use attic_p2p::link::{PeerLink, Reachability};
 use attic_p2p::link_speed::TransferSample;
 use attic_p2p::record::MemberAbilities;
 use tokio::time::{Instant, sleep, timeout};
@@ -105,7 +105,9 @@ impl MemberStoreLink {
     /// Returns whether lookups have stopped waiting for the member. They wait longer while pieces from any member may
     /// saturate this node's network line, because replies then queue for longer than the measured round trip suggests.
     pub(super) fn is_silent(&self) -> bool {
-        self.link.is_silent(self.lookup_timeout()) && (!self.may_line_be_full() || self.is_asleep())
+        let timeout = self.lookup_timeout();
+        self.link.is_silent(timeout)
+            && (!self.may_line_be_full() || self.link.is_silent(timeout.max(REQUEST_DEADLINE)))
     }
 
     fn may_line_be_full(&self) -> bool {
@@ -114,15 +116,8 @@ impl MemberStoreLink {
             || self.exchange.links().is_congested()
     }
 
-    /// Returns whether downloads have stopped waiting for the member.
-    pub(super) fn is_asleep(&self) -> bool {
-        self.link
-            .is_silent(REQUEST_DEADLINE.max(self.lookup_timeout()))
-    }
-
-    /// Returns whether a request may have failed only because its connection was replaced, as by one through a relay.
-    pub(super) fn is_worth_retrying(&self) -> bool {
-        self.context.is_connected(&self.node) && !self.is_older_version() && !self.is_asleep()
+    pub(super) fn reachability(&self) -> Reachability {
+        self.context.reachability(self.node)
     }
 
     pub(super) async fn until_silent(&self) {
@@ -200,7 +195,7 @@ impl MemberStoreLink {
             };
             self.exchange.traffic().add_received(self.node, sample.len);
             self.link.measure(sample);
-            permit.record_reply(sample.len, self.round_trip());
+            permit.record_reply(self.round_trip());
         }
         Some(reply)
     }
@@ -225,13 +220,11 @@ impl MemberStoreLink {
         query: NixStoreQuery,
         observer: Option<Arc<dyn ResponseObserver>>,
     ) -> Option<NixStoreReply> {
-        // Until the reply is marked as arrived, the member owes one, and so can become silent.
-        let expected = self.link.expect_reply();
-        let call = self.context.call_with_observer(self.node, query, observer);
-        let reply = call.await.ok();
-        if reply.is_some() {
-            expected.mark_arrived();
-        }
+        let reply = self
+            .context
+            .call_prompt(self.node, query, observer)
+            .await
+            .ok();
         if reply == Some(NixStoreReply::RetryLater) {
             sleep(RETRY_PAUSE).await;
         }

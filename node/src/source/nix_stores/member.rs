@@ -19,7 +19,7 @@ use crate::nix_store::archive::PIECE_LEN;
 use crate::nix_store::filter::{ApproximatePathSet, FilterHashAndDiff};
 use crate::nix_store::rules::OfferScope;
 use crate::source::nix_stores::link::MemberStoreLink;
-use crate::source::nix_stores::lookups::NarinfoBatcher;
+use crate::source::nix_stores::lookups::{NarinfoBatcher, NoReply};
 
 /// One member that shares its Nix store. The `NixStoreSource` consults its filters before it queries the member.
 pub(super) struct MemberStore {
@@ -96,11 +96,11 @@ impl MemberStore {
         cache: CacheId,
         hash: StorePathHash,
         is_valid: impl Fn(&PathInfo) -> bool,
-    ) -> Option<Arc<PathInfo>> {
-        let reply = self.lookups.look_up((cache, hash)).await.ok()?;
+    ) -> Result<Option<Arc<PathInfo>>, NoReply> {
+        let reply = self.lookups.look_up((cache, hash)).await?;
         let info = reply.filter(|info| is_valid(info));
         self.state.lock().penalty.record_reply(hash, info.is_some());
-        info
+        Ok(info)
     }
 
     /// Fetches the member's filters. If a refresh is already running, that one fetches again and this call returns.

@@ -11,7 +11,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use attic_p2p::control::REQUEST_DEADLINE;
 use attic_p2p::ids::{CacheId, NodeId};
+use attic_p2p::link::Reachability;
 use attic_p2p::link_speed::OUTRUN_FACTOR;
 use attic_p2p::peer_stats::DownloadUrgency;
 use attic_store::PathInfo;
@@ -193,12 +195,9 @@ impl PieceFetcher {
     async fn fetch(self: Arc<Self>, number: u64) -> FetchedPiece {
         let needed_since = Instant::now();
         let may_wait = |waited| waited < STALL_MAX || self.is_delivering();
-        tokio::select! {
-            piece = retry::repeat_while_postponed(may_wait, || self.request_with_hedging(number, needed_since)) => {
-                piece.map_err(|RequestPostponed| DownloadError::unavailable("the members stay busy"))?
-            }
-            () = self.until_all_asleep() => Err(DownloadError::unavailable("the members do not answer")),
-        }
+        let request = || self.request_with_hedging(number, needed_since);
+        let piece = retry::repeat_while_postponed(may_wait, request).await;
+        piece.map_err(|RequestPostponed| DownloadError::unavailable("the members stay busy"))?
     }
 
     /// Looks for a base, once, as soon as a link is slow. Every piece calls this, since a link may prove slow later.
@@ -226,16 +225,6 @@ impl PieceFetcher {
         let members = self.members.lock();
         let mut windows = members.iter().map(|member| &member.link.window);
         windows.any(|window| window.has_delivered_within(STALL_MAX))
-    }
-
-    /// Waits until all members are *asleep*, which means that they have owed a reply for longer than any request waits.
-    /// All pieces then fail together, instead of timing out one after the other.
-    async fn until_all_asleep(&self) {
-        let is_asleep = |member: &Arc<MemberStore>| member.link.is_asleep();
-        let are_asleep = |all: &[Arc<MemberStore>]| !all.is_empty() && all.iter().all(is_asleep);
-        while !are_asleep(&self.members.lock()) {
-            sleep(HEDGE_AFTER / 2).await;
-        }
     }
 
     /// Requests a piece, from one more member whenever it is late. A lost request is repeated, and a member that sends
@@ -269,7 +258,9 @@ impl PieceFetcher {
                         if replies.is_empty() {
                             return Err(RequestPostponed);
                         }
-                    } else if reply.is_none() && retries < RETRIES_MAX && peer.link.is_worth_retrying() {
+                    } else if reply.is_none() && peer.link.reachability() == Reachability::Awaited {
+                        retries = 0;
+                    } else if reply.is_none() && retries < RETRIES_MAX && !peer.link.is_older_version() {
                         retries += 1;
                         self.put_last(node);
                     } else if let (Some(region), Some(NixStoreReply::Delta(delta))) = (region, &reply) {
@@ -289,6 +280,7 @@ impl PieceFetcher {
     }
 
     /// Waits for a permit of a member that is not in `requested_from`. Returns `None` if no such member is left.
+    /// A member that is out of reach gets no request until it responds again, and is left out once it is given up.
     ///
     /// A member defers to nearer ones (of a lower `tier`) and to those that have the request already, unless they are
     /// *silent*: they have owed a reply for about a second. It steps in once the piece has taken `OUTRUN_FACTOR` times
@@ -303,7 +295,7 @@ impl PieceFetcher {
         let mut sources = self.members.lock().clone();
         sources.retain(|peer| !peer.link.is_banned());
         sources.truncate(self.members_used_max);
-        sources.sort_by_cached_key(|peer| peer.link.window.is_very_slow());
+        sources.sort_by_cached_key(|peer| peer.link.piece_time() >= REQUEST_DEADLINE);
         let (requested_from, others): (Vec<_>, Vec<_>) = sources
             .iter()
             .cloned()
@@ -324,13 +316,18 @@ impl PieceFetcher {
             if peer.link.is_silent() {
                 sleep(HEDGE_AFTER).await;
             }
-            while !is_worth_requesting(&peer) {
-                sleep(HEDGE_AFTER).await;
+            loop {
+                match peer.link.reachability() {
+                    Reachability::GivenUp => return None,
+                    Reachability::Reachable if is_worth_requesting(&peer) => break,
+                    Reachability::Reachable | Reachability::Awaited => sleep(HEDGE_AFTER).await,
+                }
             }
             let permit = peer.link.acquire_permit(piece.clone()).await;
-            (peer, permit)
+            Some((peer, permit))
         });
-        permits.collect::<FuturesUnordered<_>>().next().await
+        let permits: FuturesUnordered<_> = permits.collect();
+        permits.filter_map(std::future::ready).next().await
     }
 
     /// Requests one piece. Returns the member, the *region* (byte range) of the base that a delta uses, and the reply.
@@ -340,9 +337,10 @@ impl PieceFetcher {
         permit: PiecePermit,
         piece: u64,
     ) -> (Arc<MemberStore>, Option<BaseRegion>, Option<NixStoreReply>) {
-        // The member may have failed another piece while this one waited for its permit.
+        // The member may have failed another piece, or fallen silent, while this one waited for its permit.
         let is_this_peer = |source: &Arc<MemberStore>| Arc::ptr_eq(source, &peer);
-        if !self.members.lock().iter().any(is_this_peer) {
+        let is_source = self.members.lock().iter().any(is_this_peer);
+        if !is_source || peer.link.reachability() != Reachability::Reachable {
             return (peer, None, None);
         }
         self.seek_base().await;
@@ -447,7 +445,8 @@ impl PieceFetcher {
 
 /// At most this many pieces are being fetched, or wait to be appended to the download.
 const PIECES_AHEAD: usize = 16;
-/// A connected member is given up after this many failed requests for one piece.
+/// A member that responds is left out after this many failed requests for one piece. One of an older version gets no
+/// second request, because it would cut its reply off again.
 const RETRIES_MAX: u32 = 3;
 /// The least time after which a piece is overdue. It is also the interval at which a waiting piece checks a member.
 const HEDGE_AFTER: Duration = Duration::from_millis(400);

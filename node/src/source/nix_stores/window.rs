@@ -31,8 +31,6 @@ struct PieceWindowState {
     limit_min: u64,
     limit_max: u64,
     replied_at: Option<Instant>,
-    /// The time of the last reply of [`SAMPLE_LEN`] bytes or more, if it took at least [`VERY_SLOW_AFTER`].
-    very_slow_at: Option<Instant>,
 }
 
 #[derive(Clone)]
@@ -81,13 +79,6 @@ impl PieceWindow {
         }
         self.issue_permits();
         permit.await.expect("a piece waits until it has a permit")
-    }
-
-    /// Returns whether pieces take so long that any other source is worth a try.
-    pub(super) fn is_very_slow(&self) -> bool {
-        let very_slow_at = self.0.lock().very_slow_at;
-        self.longest_wait() >= VERY_SLOW_AFTER
-            || very_slow_at.is_some_and(|at| at.elapsed() < VERY_SLOW_FOR)
     }
 
     pub(super) fn longest_wait(&self) -> Duration {
@@ -169,15 +160,12 @@ impl DownloadPriority {
 }
 
 impl PiecePermit {
-    /// Records that the piece has arrived in `received` bytes, and adjusts the window's size.
-    pub(super) fn record_reply(self, received: u64, round_trip: Duration) {
+    /// Records that the piece has arrived, and adjusts the window's size.
+    pub(super) fn record_reply(self, round_trip: Duration) {
         let mut pieces = self.window.0.lock();
         let (len, since) = pieces.in_flight[&self.number];
         let took = since.elapsed();
         pieces.replied_at = Some(Instant::now());
-        if received >= SAMPLE_LEN {
-            pieces.very_slow_at = (took >= VERY_SLOW_AFTER).then(Instant::now);
-        }
         // A long reply takes up to two round trips even on an idle line, so the target allows twice that. The window
         // grows only if it is at least half used, because otherwise a prompt reply proves nothing.
         let target = DELAY_TARGET + 4 * round_trip;
@@ -204,11 +192,6 @@ const GROWTH: u64 = 3;
 const DELAY_TARGET: Duration = Duration::from_millis(100);
 /// A piece below this length hardly delays the others, so it may exceed the window if a client waits for it.
 const SHORT_LEN: u64 = 64 << 10;
-/// A shorter reply shows the round trip rather than the speed.
-const SAMPLE_LEN: u64 = 16 << 10;
-const VERY_SLOW_AFTER: Duration = Duration::from_secs(5);
-/// A member that is avoided is no longer measured, so it gets another chance after this time.
-const VERY_SLOW_FOR: Duration = Duration::from_secs(300);
 
 #[cfg(test)]
 mod tests {
@@ -232,7 +215,7 @@ mod tests {
         };
         let first = take().expect("room for one piece");
         assert!(take().is_none());
-        first.record_reply(PIECE_LEN, Duration::from_secs(60));
+        first.record_reply(Duration::from_secs(60));
         let permits: Vec<_> = std::iter::from_fn(take).collect();
         assert_eq!(permits.len(), 4);
     }

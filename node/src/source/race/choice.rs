@@ -30,10 +30,10 @@ pub(super) struct ChoiceInputs {
     pub(super) ranking: SpeedRanking,
     /// Whether all members that have the NAR are paused or away, so that they are used only if the public cache fails.
     pub(super) spares_members: bool,
-    /// Whether a side has failed, and has sent nothing since.
-    pub(super) has_failed: PerSide<bool>,
-    /// Whether such a side may be tried again now.
-    pub(super) may_retry: PerSide<bool>,
+    /// Whether a side is out of reach, or has failed and sent nothing since.
+    pub(super) is_absent: PerSide<bool>,
+    /// Whether a side has failed, and must not be tried again now.
+    pub(super) is_waiting: PerSide<bool>,
     /// The bytes that a side has yet to fetch, if it is fetching the NAR.
     pub(super) bytes_left: PerSide<Option<u64>>,
 }
@@ -50,16 +50,15 @@ pub(super) struct SpeedRanking {
 pub(super) fn should_fetch(side: RaceSide, inputs: &ChoiceInputs) -> bool {
     let ChoiceInputs {
         ranking,
-        has_failed,
         bytes_left,
         ..
     } = inputs;
     let other = side.other();
-    if has_failed[other] {
-        return !has_failed[side];
-    }
-    if has_failed[side] && !inputs.may_retry[side] {
+    if inputs.is_waiting[side] {
         return false;
+    }
+    if inputs.is_absent[other] {
+        return true;
     }
     if inputs.spares_members {
         return side == RaceSide::PublicCache;
@@ -107,6 +106,8 @@ pub(super) struct SpeedMeter {
     /// The length of a window between speed tests: that of the last test, times `queue_len`. A member serves its
     /// queue in turns, and a shorter window would mistake the pause between two for a stall.
     window_len: Option<Duration>,
+    /// The time between the last speed test and the next, unless the leader slows down before that.
+    test_interval: Duration,
     /// How long the side that does not lead has taken to its first byte in this speed test.
     warm_up: Duration,
     /// Whether that warm-up is over, so that the rates are being measured.
@@ -137,6 +138,7 @@ impl SpeedMeter {
             window: ProgressTotals::default(),
             total: ProgressTotals::default(),
             window_len: None,
+            test_interval: Duration::MAX,
             warm_up: Duration::ZERO,
             is_warm: false,
             queue_len: 1,
@@ -221,23 +223,18 @@ impl SpeedMeter {
         if is_ample || self.is_awaiting_turn() {
             return false;
         }
-        let Some(window_len) = self.window_len else {
+        if self.window_len.is_none() {
             // If deltas pay off, the test is delayed, because it may transfer more than the entire closure does.
             let deltas_pay =
                 self.total.nar_bytes[RaceSide::Members] > DELTA_YIELD * self.total.wire_bytes;
             return !deltas_pay || self.total.time >= FIRST_TEST_DELAY_WITH_DELTAS;
-        };
-        // A test is repeated soon if the public cache sent nothing in it, as when the members finished each small NAR
-        // first. It is also repeated if the leader has fallen to half the other side's rate, and at long intervals.
-        let missed_speed_test =
-            rates[RaceSide::PublicCache] == 0.0 && self.total.time >= MISSED_SPEED_TEST_AGAIN;
+        }
         // If the public cache has slowed a lot, the network may have changed, and the members' rate may be outdated.
         let has_public_cache_slowed =
             leader == RaceSide::PublicCache && 4.0 * rate <= rates[leader];
-        missed_speed_test
-            || has_public_cache_slowed
+        has_public_cache_slowed
             || 2.0 * rate <= rates[leader.other()]
-            || self.total.time >= window_len * SPEED_TESTS_APART
+            || self.total.time >= self.test_interval
     }
 
     /// Waits for the first bytes of the side that does not lead, then measures both, and finally chooses the leader.
@@ -274,16 +271,29 @@ impl SpeedMeter {
             HolderDistance::Far => RaceSide::PublicCache,
         };
         let is_outrun = rates[favourite.other()] > rates[favourite] * MARGIN;
+        let leader = if is_outrun {
+            favourite.other()
+        } else {
+            favourite
+        };
+        // The loser may have been measured during a dip. So a new result is soon tested again, and the interval doubles
+        // with each confirmation. A loser that sent nothing, as when the leader finished each NAR first, confirms nothing.
+        let is_confirmed = self.window_len.is_some()
+            && leader == self.ranking.leader
+            && rates[leader.other()] > 0.0;
+        let interval = if is_confirmed {
+            2 * self.test_interval
+        } else {
+            TEST_INTERVAL_MIN * self.queue_len
+        };
+        let window_len = (self.window.time * self.queue_len).min(WINDOW_MAX);
+        self.test_interval = interval.min(window_len * SPEED_TESTS_APART);
+        self.window_len = Some(window_len.min(self.test_interval));
         self.ranking = SpeedRanking {
-            leader: if is_outrun {
-                favourite.other()
-            } else {
-                favourite
-            },
+            leader,
             is_in_speed_test: false,
             rates,
         };
-        self.window_len = Some((self.window.time * self.queue_len).min(WINDOW_MAX));
         self.window = ProgressTotals::default();
         self.total = ProgressTotals::default();
     }
@@ -350,9 +360,9 @@ const SPEED_TEST_LEN: u64 = 2 << 20;
 const SPEED_TEST_TIME_MIN: Duration = Duration::from_millis(300);
 const WARM_UP_MAX: Duration = Duration::from_secs(1);
 const WINDOW_MAX: Duration = Duration::from_secs(5);
-/// While the leader keeps its pace, speed tests are this many times their own length apart.
+/// While the leader keeps its pace, speed tests are at most this many times their own length apart.
 const SPEED_TESTS_APART: u32 = 30;
-const MISSED_SPEED_TEST_AGAIN: Duration = Duration::from_secs(2);
+const TEST_INTERVAL_MIN: Duration = Duration::from_secs(3);
 /// The first speed test needs a queue position that is younger than [`FIRST_TEST_DELAY`].
 const QUEUE_QUERY_EVERY: Duration = Duration::from_millis(200);
 /// A node waits this long for each node that is ahead in the queue. A speed test takes about a tenth of this.

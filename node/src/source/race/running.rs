@@ -1,20 +1,22 @@
 //! Starts and stops the downloads of one NAR from its two *sides*, as [`should_fetch`] says: the cluster's members, and
 //! the public cache (such as cache.nixos.org) that has signed the path. The first verified NAR wins the *race*.
 //!
-//! Normally only the faster side runs, and both do during a *speed test*. A side that fails is retried while the other
-//! runs, unless the failure is *final*: it lacks the NAR or has sent wrong bytes. The race is lost if both have failed.
+//! Normally only the faster side runs. Both do during a *speed test*, and while the faster one is out of reach. A side
+//! that fails is retried, unless the failure is *final*: it lacks the NAR or has sent wrong bytes. The race is lost when
+//! both sides have failed, and neither is worth waiting for.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use attic_store::Backoff;
+use attic_p2p::link::{OUTAGE_MAX, PROBE_INTERVAL, Reachability};
 use futures::FutureExt;
 use futures::future::{BoxFuture, OptionFuture};
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::api::diagnosis::MissReason;
 use crate::download::Downloads;
 use crate::download::error::DownloadError;
 use crate::download::handle::DownloadHandle;
@@ -56,7 +58,6 @@ struct AttemptHistory {
     active_at: Option<Instant>,
     /// The last failure, until the side sends bytes again.
     failure: Option<RetryDecision>,
-    failures: u32,
 }
 
 #[derive(Clone, Copy)]
@@ -123,7 +124,7 @@ impl RaceTask {
     async fn run(self) {
         let mut fetches: PerSide<Option<BoxFuture<_>>> = PerSide::default();
         let mut attempts: PerSide<AttemptHistory> = PerSide::default();
-        let mut has_last_chance = true;
+        let mut both_failed_at = None;
         let mut sampled_at = Instant::now();
         let outcome = loop {
             let inputs = self.choice_inputs(&attempts);
@@ -150,19 +151,16 @@ impl RaceTask {
                     break Ok(side);
                 }
                 Some((side, Err(failure))) => {
-                    let other = side.other();
-                    if attempts[other].failure.is_some() {
-                        // Both sides have failed. The other one may have recovered since, so it gets a last chance, but
-                        // only once, because two sides that fail slowly must not take turns for ever.
-                        if !has_last_chance || !self.may_retry(other, &attempts[other]) {
-                            break Err(failure.error);
-                        }
-                        has_last_chance = false;
-                        attempts[other].failure = None;
-                    }
                     fetches[side] = None;
                     self.stop(side);
                     attempts[side].record_failure(&failure, sampled_at);
+                    if attempts[side.other()].failure.is_some() {
+                        // A side may respond and yet fail each attempt, so its record alone would not end the race.
+                        let since = *both_failed_at.get_or_insert(sampled_at);
+                        if since.elapsed() >= OUTAGE_MAX || !self.may_recover(side, &attempts) {
+                            break Err(failure.error);
+                        }
+                    }
                 }
                 None => {}
             }
@@ -173,27 +171,41 @@ impl RaceTask {
 
     fn choice_inputs(&self, attempts: &PerSide<AttemptHistory>) -> ChoiceInputs {
         let at_start = self.sources.choice_inputs();
-        let may_retry = PerSide::from_fn(|side| self.may_retry(side, &attempts[side]));
+        let is_reachable =
+            PerSide::from_fn(|side| self.sources.reachability(side) == Reachability::Reachable);
+        // Only a request shows whether the public cache is back, whereas the members are probed.
+        let is_waiting = |side| match attempts[side].failure {
+            Some(RetryDecision::At(at)) => {
+                Instant::now() < at || (side == RaceSide::Members && !is_reachable[side])
+            }
+            Some(RetryDecision::Never) => true,
+            None => false,
+        };
         let state = self.state.borrow();
         let left = |download: &SideDownload| {
             let nar_size = download.handle.spec.nar_size;
             nar_size.saturating_sub(download.nar_bytes)
         };
         ChoiceInputs {
-            has_failed: PerSide::from_fn(|side| attempts[side].failure.is_some()),
-            may_retry,
+            is_absent: PerSide::from_fn(|side| {
+                attempts[side].failure.is_some() || !is_reachable[side]
+            }),
+            is_waiting: PerSide::from_fn(is_waiting),
             bytes_left: PerSide::from_fn(|side| state.side_downloads[side].as_ref().map(left)),
             ..at_start
         }
     }
 
-    /// Returns whether a failed side's pause is over. The members are retried only once their link responds again.
-    fn may_retry(&self, side: RaceSide, attempts: &AttemptHistory) -> bool {
-        let Some(RetryDecision::At(at)) = attempts.failure else {
-            return false;
+    /// Returns whether the race is worth continuing, now that the `last` of its two sides has failed. The members'
+    /// transfer waits through an outage itself, so they count only if they have returned since.
+    fn may_recover(&self, last: RaceSide, attempts: &PerSide<AttemptHistory>) -> bool {
+        let reachability = |side| match attempts[side].failure {
+            Some(RetryDecision::Never) => Reachability::GivenUp,
+            Some(RetryDecision::At(_)) | None => self.sources.reachability(side),
         };
-        at <= Instant::now()
-            && (side == RaceSide::PublicCache || !self.sources.are_members_unresponsive())
+        reachability(RaceSide::PublicCache) != Reachability::GivenUp
+            || (last == RaceSide::PublicCache
+                && reachability(RaceSide::Members) == Reachability::Reachable)
     }
 
     /// Returns whether a side has failed or is silent. A speed test ignores such time, or the side would seem slow.
@@ -210,11 +222,11 @@ impl RaceTask {
         let nar = match side {
             RaceSide::Members => Arc::clone(&self.sources.members),
             RaceSide::PublicCache => match self.sources.find_at_public_cache().await {
-                Some(path) => path.nar,
-                None => {
+                Ok(path) => path.nar,
+                Err(miss) => {
                     return Err(FailedAttempt {
                         error: DownloadError::unavailable("its public cache does not offer it"),
-                        is_final: !self.sources.public_cache.is_failing(),
+                        is_final: miss.reason() == MissReason::Unknown,
                     });
                 }
             },
@@ -315,9 +327,8 @@ impl AttemptHistory {
         self.failure = Some(if failed.is_final {
             RetryDecision::Never
         } else {
-            RetryDecision::At(now + RETRY_PAUSE.pause(self.failures))
+            RetryDecision::At(now + PROBE_INTERVAL)
         });
-        self.failures += 1;
     }
 }
 
@@ -332,7 +343,3 @@ impl SideDownload {
 }
 
 const SAMPLE_EVERY: Duration = Duration::from_millis(25);
-const RETRY_PAUSE: Backoff = Backoff {
-    first: Duration::from_millis(250),
-    max: Duration::from_secs(2),
-};

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use attic_p2p::link::PeerLink;
+use attic_p2p::link::Reachability;
 use attic_store::{NarHash, StorePathHash};
 use futures::StreamExt;
 use parking_lot::Mutex;
@@ -17,6 +17,7 @@ use crate::cluster::requests::finder::PathFinder;
 use crate::download::remote::RemoteNar;
 use crate::exchange::speed_test_queue::SpeedTestPosition;
 use crate::source::RemotePath;
+use crate::source::miss::Miss;
 use crate::source::race::choice::{
     ChoiceInputs, ProgressSample, RaceSide, SpeedMeter, should_fetch,
 };
@@ -58,19 +59,16 @@ impl RaceSources {
 
     /// Returns whether no holder has sent anything for [`SILENT_AFTER`], of this NAR or of any other.
     pub(super) fn are_members_silent(&self) -> bool {
-        self.are_all_holder_links(|link| link.silence() >= SILENT_AFTER)
-    }
-
-    /// Returns whether each holder has owed a reply for [`SILENT_AFTER`], so that another request would be in vain.
-    pub(super) fn are_members_unresponsive(&self) -> bool {
-        self.are_all_holder_links(|link| link.is_silent(SILENT_AFTER))
-    }
-
-    /// This is true if no holder is connected, and false for the bucket, which depends on no link to a holder.
-    fn are_all_holder_links(&self, condition: impl Fn(PeerLink) -> bool) -> bool {
         let network = &self.finder.context.network;
         let mut holders = self.members.members().into_iter();
-        !self.is_in_bucket && holders.all(|holder| condition(network.link(holder)))
+        !self.is_in_bucket && holders.all(|holder| network.link(holder).silence() >= SILENT_AFTER)
+    }
+
+    pub(super) fn reachability(&self, side: RaceSide) -> Reachability {
+        match side {
+            RaceSide::Members => self.members.reachability(),
+            RaceSide::PublicCache => self.public_cache.reachability(),
+        }
     }
 
     pub(super) fn measure(&self, sample: &ProgressSample) {
@@ -112,7 +110,7 @@ impl RaceSources {
     }
 
     /// Looks up this version of the path at the public cache. This is cancel safe.
-    pub(crate) async fn find_at_public_cache(&self) -> Option<RemotePath> {
+    pub(crate) async fn find_at_public_cache(&self) -> Result<RemotePath, Miss> {
         self.public_cache
             .find_version(&self.cache, self.path, &self.nar, self.delegation)
             .await

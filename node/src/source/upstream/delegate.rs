@@ -94,7 +94,9 @@ impl DelegateFinder {
         let now = Instant::now();
         above
             .take(DELEGATES_MAX)
-            .filter(|node| skipped.find(&(*node, cache), now).is_none())
+            .filter(|node| {
+                context.is_reachable(*node) && skipped.find(&(*node, cache), now).is_none()
+            })
             .map(|node| DownloadDelegate {
                 finder: Arc::clone(self),
                 node,
@@ -117,7 +119,7 @@ impl DelegateFinder {
         let mut changes = events.subscribe(ClusterEvent::DirectoryApplied);
         let find = async {
             loop {
-                if let Some(record) = self.finder.find_path(id, hash).await {
+                if let Ok(record) = self.finder.find_path(id, hash).await {
                     return record;
                 }
                 changes.next().await;
@@ -138,7 +140,11 @@ impl DelegateFinder {
 }
 
 impl DownloadDelegate {
+    /// Avoids the peer for a while. That is not needed after an outage, which the peer's own record covers.
     pub(super) fn skip(&self) {
+        if !self.finder.context.is_reachable(self.node) {
+            return;
+        }
         let mut skipped = self.finder.skipped.lock();
         skipped.insert((self.node, self.cache), (), 1, Instant::now());
     }

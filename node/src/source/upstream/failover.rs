@@ -10,8 +10,9 @@ use std::collections::{BTreeSet, VecDeque};
 use std::io::{self, BufRead, BufReader, Read};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
+use attic_p2p::link::{OUTAGE_MAX, PROBE_INTERVAL, Reachability};
 use attic_store::{FileHash, PathInfo, Sha256};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
@@ -20,6 +21,7 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 use crate::source::upstream::delegate::DownloadDelegate;
+use crate::source::upstream::health::UpstreamHealth;
 use crate::source::upstream::lookup::NarinfoFinder;
 use crate::source::upstream::narinfo::FoundNarinfo;
 use crate::source::upstream::permits::{DownloadPermit, DownloadPermits};
@@ -234,7 +236,10 @@ impl FailoverReader {
         }
         let is_untried = self.tried.insert(first.upstream);
         let upstream = &lookups.upstreams[first.upstream];
-        let narinfo = if is_untried && lookups.is_usable(first) && upstream.try_admit_download() {
+        let may_use_first = is_untried
+            && lookups.is_usable(first)
+            && upstream.health().try_admit_download(Instant::now());
+        let narinfo = if may_use_first {
             Arc::clone(first)
         } else {
             let expected = (first.info.nar_hash, first.info.nar_size);
@@ -355,10 +360,12 @@ impl BodyForwarder {
         let begun = Instant::now();
         let concurrency = self.control.permits.taken();
         match self.control.stop.run_until_cancelled(self.download()).await {
-            Some(Ok(())) => upstream.record_success(|health| {
-                health.record_recovery();
-                health.record_download(self.narinfo.info.nar_size, concurrency, begun.elapsed());
-            }),
+            Some(Ok(())) => {
+                let nar_size = self.narinfo.info.nar_size;
+                upstream
+                    .health()
+                    .record_download(nar_size, concurrency, begun.elapsed());
+            }
             Some(Err(error)) => {
                 upstream.record_fetch_error(&error);
                 self.interruption
@@ -370,20 +377,32 @@ impl BodyForwarder {
 
     /// Downloads the complete file, in as many requests as it takes.
     ///
-    /// An upstream that seems dead before its first byte is not retried, because a client is waiting and other
-    /// upstreams may have the file.
+    /// A cache's only upstream is retried through an outage, until it is given up. Any other is not retried if it seems
+    /// dead before its first byte, because a client is waiting and the others may have the file.
     async fn download(&self) -> Result<(), FetchError> {
         let upstream = &self.lookups.upstreams[self.narinfo.upstream];
         let was_failing = upstream.health().is_failing();
         let mut resume = ResumeState::default();
-        let mut retries = RetryState::within(RETRY_TIME_MAX);
+        let mut retries = RetryState::within(OUTAGE_MAX);
         loop {
             let before = resume.offset;
             let Err(error) = self.download_rest(&mut resume).await else {
                 return Ok(());
             };
             if resume.offset - before >= PROGRESS_MIN {
-                retries = RetryState::within(RETRY_TIME_MAX);
+                retries = RetryState::within(OUTAGE_MAX);
+            }
+            let is_out_of_reach = error.is_transient() && !error.is_overload();
+            if is_out_of_reach && self.narinfo.query.eligible.len() == 1 {
+                upstream.record_fetch_error(&error);
+                // The record alone would not end this, if other requests succeed meanwhile.
+                let is_given_up =
+                    upstream.health().reachability(Instant::now()) == Reachability::GivenUp;
+                if is_given_up || !retries.has_time_left() {
+                    return Err(error);
+                }
+                sleep(PROBE_INTERVAL).await;
+                continue;
             }
             let seems_dead = resume.offset == 0 && (was_failing || !error.is_overload());
             let pause = match retries.pause_after(&error) {
@@ -401,6 +420,7 @@ impl BodyForwarder {
         let client = &upstream.client;
         let opened = client.open(&self.narinfo.url, resume).await?;
         let mut skip = opened.skip;
+        let mut has_delivered = false;
         // This stops an endless response. A compressed NAR is hardly longer than a plain one.
         let len_max = self.narinfo.info.nar_size.saturating_mul(2) + LEN_SLACK;
         let mut body = opened.body;
@@ -414,6 +434,9 @@ impl BodyForwarder {
             resume.offset += part.len() as u64;
             if resume.offset > len_max {
                 return Err(FetchError::TooLong(len_max));
+            }
+            if !part.is_empty() && !std::mem::replace(&mut has_delivered, true) {
+                upstream.record_success(UpstreamHealth::record_recovery);
             }
             self.content_encoding.get_or_init(|| resume.encoding);
             if !part.is_empty() && self.parts.send(PipeMessage::Data(part)).await.is_err() {
@@ -451,7 +474,6 @@ impl Read for HashingReader {
     }
 }
 
-/// Limits the retries of a download, which begin anew after [`PROGRESS_MIN`] bytes.
-const RETRY_TIME_MAX: Duration = Duration::from_secs(30);
+/// The retries of a download begin anew after this many bytes.
 const PROGRESS_MIN: u64 = 256 << 10;
 const LEN_SLACK: u64 = 1 << 20;

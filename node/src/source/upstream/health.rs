@@ -1,25 +1,28 @@
-//! Tracks the health of an upstream cache with a circuit breaker. This module is pure: time is an argument.
+//! The record of one upstream cache: since when it has failed, and its rate. This module is pure: time is an argument.
 //!
-//! A timeout opens the breaker for [`PAUSE_MAX`]. Immediate failures cost no time, so they open it only after several
-//! in a row, at first for a second. After the pause one probe is allowed, and a timely response closes the breaker.
+//! A timeout *pauses* the upstream, and so do several other failures in a row. It then gets only a *probe*, one request
+//! every few seconds, until it responds in time again. The pause is longer only if the upstream has requested that.
 //!
-//! An upstream that responds after its timeout is *slow*: it gets no queries during the pause, but
-//! its responses stay usable.
+//! An upstream that responds after its timeout is *slow*: it stays paused, but its responses are usable.
 
 use std::time::{Duration, Instant};
 
-use attic_store::breaker::{BreakerPolicy, CircuitBreaker};
+use attic_p2p::link::{PROBE_INTERVAL, Reachability};
 
 use crate::sys::http_client::FetchFailureKind;
 
-/// The breaker and the statistics of one upstream. Lookups and downloads consult it, and record their results in it.
-#[derive(Clone, Debug)]
+/// Lookups and downloads consult this record, and add their results to it.
+#[derive(Clone, Debug, Default)]
 pub(crate) struct UpstreamHealth {
     /// The exponentially weighted mean of the response times of narinfo requests.
     pub(super) latency: Option<Duration>,
     /// The uncompressed bytes and the seconds of all downloads, in which older downloads weigh less.
     download_totals: (f64, f64),
-    breaker: CircuitBreaker,
+    /// The time of the next probe, while the upstream is paused.
+    paused_until: Option<Instant>,
+    /// The number of failures in a row, and the kind and time of the last.
+    failures: u32,
+    last_failure: Option<(FetchFailureKind, Instant)>,
     /// Whether a late response arrived since the last failure.
     is_slow: bool,
     /// Whether the last response did not look like a binary cache's.
@@ -35,40 +38,61 @@ pub(crate) struct UpstreamHealth {
     pub(super) is_refused: bool,
 }
 
-impl Default for UpstreamHealth {
-    fn default() -> Self {
-        Self {
-            latency: None,
-            download_totals: (0.0, 0.0),
-            breaker: CircuitBreaker::new(BREAKER),
-            is_slow: false,
-            is_invalid: false,
-            is_all_forbidden: false,
-            access_checked_at: None,
-            failing_since: None,
-            last_error: None,
-            is_refused: false,
-        }
-    }
-}
-
 impl UpstreamHealth {
-    /// Returns whether a request may be sent now. An open breaker admits at most one probe per [`PAUSE_MAX`], even if
-    /// the probe never completes.
+    /// Returns whether a lookup may be sent now. During a pause, that request is the probe.
     pub(crate) fn try_admit(&mut self, now: Instant) -> bool {
-        self.breaker.try_admit(now)
+        let Some(until) = &mut self.paused_until else {
+            return true;
+        };
+        let is_due = now >= *until;
+        if is_due {
+            *until = now + TIMEOUT_PAUSE;
+        }
+        is_due
     }
 
-    pub(crate) fn is_breaker_open(&self) -> bool {
-        self.breaker.open_until().is_some()
+    /// Returns whether a NAR that the upstream is known to have may be requested now. That ignores the pause, unless
+    /// the upstream is given up or has asked for it.
+    pub(super) fn try_admit_download(&mut self, now: Instant) -> bool {
+        let must_wait = match self.last_failure {
+            Some((FetchFailureKind::Overloaded { retry_after }, _)) if !retry_after.is_zero() => {
+                true
+            }
+            Some(_) | None => self.reachability(now) == Reachability::GivenUp,
+        };
+        !must_wait || self.try_admit(now)
+    }
+
+    pub(crate) fn is_paused(&self) -> bool {
+        self.paused_until.is_some()
     }
 
     pub(crate) fn is_healthy(&self) -> bool {
-        !self.is_breaker_open() && !self.is_invalid
+        !self.is_paused() && !self.is_invalid
     }
 
     pub(crate) fn is_failing(&self) -> bool {
         self.failing_since.is_some()
+    }
+
+    /// Returns how the last request has failed, if it has and a later one may succeed.
+    pub(super) fn outage(&self) -> Option<FetchFailureKind> {
+        let (kind, _) = self.last_failure?;
+        (kind != FetchFailureKind::Permanent).then_some(kind)
+    }
+
+    pub(super) fn reachability(&self, now: Instant) -> Reachability {
+        match self.failing_since {
+            Some(since) if self.outage().is_some() && !self.is_slow => {
+                Reachability::after(now - since)
+            }
+            Some(_) | None => Reachability::Reachable,
+        }
+    }
+
+    /// Returns whether a request has lately timed out. Clients then do not wait for a probe, which probably would too.
+    pub(super) fn is_timing_out(&self, now: Instant) -> bool {
+        matches!(self.last_failure, Some((FetchFailureKind::Timeout(_), at)) if now < at + PAUSE_MAX)
     }
 
     /// Returns whether to check now if a 403 or 404 means a refusal. This is true at most once per [`PAUSE_MAX`].
@@ -83,10 +107,10 @@ impl UpstreamHealth {
 
     /// Returns whether the upstream is unusable. A merely slow one still serves the NARs that it advertised.
     pub(crate) fn is_dead(&self) -> bool {
-        self.is_breaker_open() && !self.is_slow
+        self.is_paused() && !self.is_slow
     }
 
-    /// Records a response, hit or miss. One slower than `timeout` does not close the breaker.
+    /// Records a response, hit or miss. One slower than `timeout` does not end a pause.
     pub(crate) fn record_response(&mut self, took: Duration, timeout: Duration) {
         self.latency = Some(self.latency.map_or(took, |mean| (mean * 7 + took) / 8));
         if took <= timeout {
@@ -113,16 +137,19 @@ impl UpstreamHealth {
     }
 
     pub(crate) fn record_recovery(&mut self) {
-        self.breaker.close();
+        self.paused_until = None;
+        self.failures = 0;
+        self.last_failure = None;
         self.is_slow = false;
         self.is_invalid = false;
         self.is_all_forbidden = false;
         self.failing_since = None;
     }
 
-    /// Records a response from something else, such as a captive portal. That costs no time, so it opens no breaker.
+    /// Records a response from something else, such as a captive portal. That costs no time, so it causes no pause.
     pub(crate) fn record_invalid_response(&mut self, now: Instant, error: String) {
         self.is_invalid = true;
+        self.last_failure = None;
         self.failing_since.get_or_insert(now);
         self.last_error = Some(error);
         self.is_refused = false;
@@ -130,26 +157,35 @@ impl UpstreamHealth {
 
     pub(crate) fn record_failure(&mut self, now: Instant, kind: FetchFailureKind, error: String) {
         self.is_slow = false;
-        self.failing_since.get_or_insert(now);
         self.last_error = Some(error);
         self.is_refused = false;
-        match kind {
-            FetchFailureKind::Timeout => self.breaker.trip(now),
-            FetchFailureKind::Immediate => self.breaker.record_failure(now),
-        }
+        self.failures = self.failures.saturating_add(1);
+        self.last_failure = Some((kind, now));
+        let mut requested_at = now;
+        let pause = match kind {
+            FetchFailureKind::Timeout(waited) => {
+                requested_at = now.checked_sub(waited).unwrap_or(now);
+                Some(TIMEOUT_PAUSE)
+            }
+            FetchFailureKind::Overloaded { retry_after } if !retry_after.is_zero() => {
+                Some(retry_after.min(PAUSE_MAX))
+            }
+            _ => (self.is_paused() || self.failures >= FAILURES_MAX).then_some(PROBE_INTERVAL),
+        };
+        self.failing_since.get_or_insert(requested_at);
+        self.paused_until = pause.map(|pause| now + pause);
     }
 }
 
-/// How long a timeout opens the breaker.
-pub(crate) const PAUSE_MAX: Duration = Duration::from_secs(60);
-const BREAKER: BreakerPolicy = BreakerPolicy {
-    failures_max: 3,
-    pause_min: Duration::from_secs(1),
-    pause_max: PAUSE_MAX,
-};
+const TIMEOUT_PAUSE: Duration = Duration::from_secs(3);
+const PAUSE_MAX: Duration = Duration::from_secs(60);
+/// Failures without a timeout cost no time, so it takes this many in a row to pause the upstream.
+const FAILURES_MAX: u32 = 3;
 
 #[cfg(test)]
 mod tests {
+    use attic_p2p::link::OUTAGE_MAX;
+
     use super::*;
 
     const SECOND: Duration = Duration::from_secs(1);
@@ -169,75 +205,72 @@ mod tests {
         assert_eq!(health.download_time(2000, 3), Some(6 * SECOND));
     }
 
-    /// A dead upstream costs at most one timeout per 60 s.
     #[test]
-    fn a_timeout_allows_one_probe_per_minute() {
+    fn a_silent_upstream_is_probed_every_few_seconds_while_no_client_waits_for_that() {
         let mut health = UpstreamHealth::default();
         let start = Instant::now();
         assert!(health.try_admit(start) && health.try_admit(start));
-        fails(&mut health, start, FetchFailureKind::Timeout);
+        fails(&mut health, start, FetchFailureKind::Timeout(TIMEOUT));
         let mut admitted = Vec::new();
-        for second in 0..600 {
-            let now = start + SECOND * second;
-            for _ in 0..3 {
-                if health.try_admit(now) {
-                    admitted.push(second);
-                    fails(&mut health, now + TIMEOUT, FetchFailureKind::Timeout);
-                }
+        for second in [0, 1, 2, 3, 3, 4, 5, 6, 6] {
+            if health.try_admit(start + SECOND * second) {
+                admitted.push(second);
             }
         }
-        assert!(admitted.windows(2).all(|pair| pair[1] - pair[0] >= 60));
-        assert_eq!(admitted.len(), 9, "{admitted:?}");
+        assert_eq!(admitted, [3, 6]);
+        assert!(health.is_timing_out(start + 6 * SECOND));
+        assert!(!health.is_timing_out(start + PAUSE_MAX));
     }
 
     #[test]
-    fn an_unfinished_probe_still_counts() {
+    fn a_timely_response_ends_the_pause_and_a_late_one_does_not() {
         let mut health = UpstreamHealth::default();
         let start = Instant::now();
-        fails(&mut health, start, FetchFailureKind::Timeout);
-        assert!(health.try_admit(start + PAUSE_MAX));
-        assert!(!health.try_admit(start + PAUSE_MAX * 2 - SECOND));
-        assert!(health.try_admit(start + PAUSE_MAX * 2));
-    }
-
-    #[test]
-    fn a_timely_response_closes_the_breaker_and_a_late_one_does_not() {
-        let mut health = UpstreamHealth::default();
-        let start = Instant::now();
-        fails(&mut health, start, FetchFailureKind::Timeout);
+        fails(&mut health, start, FetchFailureKind::Timeout(TIMEOUT));
         health.record_response(TIMEOUT + SECOND, TIMEOUT);
-        assert!(health.is_breaker_open() && !health.try_admit(start + SECOND));
+        assert!(health.is_paused() && !health.try_admit(start + SECOND));
         assert!(!health.is_dead() && health.failing_since.is_some());
-        fails(&mut health, start, FetchFailureKind::Immediate);
+        fails(&mut health, start, FetchFailureKind::Disconnected);
         assert!(health.is_dead(), "it was slow, and failed then");
         health.record_response(SECOND, TIMEOUT);
-        assert!(!health.is_breaker_open() && health.try_admit(start + SECOND));
+        assert!(!health.is_paused() && health.try_admit(start));
         assert_eq!(health.failing_since, None);
         assert_eq!(health.last_error.as_deref(), Some("x"), "still reported");
     }
 
     #[test]
-    fn consecutive_fast_failures_back_off_exponentially() {
+    fn many_refusals_pause_lookups_for_a_second_and_downloads_only_once_it_is_given_up() {
         let mut health = UpstreamHealth::default();
         let start = Instant::now();
-        for _ in 0..10 {
-            fails(&mut health, start, FetchFailureKind::Immediate);
-            fails(&mut health, start, FetchFailureKind::Immediate);
-            assert!(health.try_admit(start));
-            health.record_response(SECOND, TIMEOUT);
+        for _ in 0..40 {
+            fails(&mut health, start, FetchFailureKind::Disconnected);
         }
-        let pauses = (0..12).map(|_| {
-            fails(&mut health, start, FetchFailureKind::Immediate);
-            let seconds = 0..=60;
-            let opens = |second: &u32| health.clone().try_admit(start + SECOND * *second);
-            seconds.into_iter().find(opens).unwrap()
-        });
-        let pauses: Vec<u32> = pauses.collect();
-        assert_eq!(pauses, [0, 0, 1, 2, 4, 8, 16, 32, 60, 60, 60, 60]);
+        assert!(!health.try_admit(start) && health.try_admit_download(start));
+        assert!(health.try_admit(start + SECOND));
+        assert_eq!(health.reachability(start + SECOND), Reachability::Awaited);
+        let later = start + OUTAGE_MAX;
+        fails(&mut health, later, FetchFailureKind::Disconnected);
+        assert_eq!(health.reachability(later), Reachability::GivenUp);
+        assert!(!health.try_admit_download(later) && health.try_admit_download(later + SECOND));
     }
 
     #[test]
-    fn invalid_responses_are_unhealthy_but_keep_the_breaker_closed() {
+    fn a_request_to_slow_down_pauses_lookups_and_downloads() {
+        let mut health = UpstreamHealth::default();
+        let start = Instant::now();
+        let retry_after = 20 * SECOND;
+        fails(
+            &mut health,
+            start,
+            FetchFailureKind::Overloaded { retry_after },
+        );
+        let early = start + retry_after - SECOND;
+        assert!(!health.try_admit(early) && !health.try_admit_download(early));
+        assert!(health.try_admit(start + retry_after));
+    }
+
+    #[test]
+    fn invalid_responses_are_unhealthy_but_cause_no_pause() {
         let mut health = UpstreamHealth::default();
         let start = Instant::now();
         for _ in 0..10 {

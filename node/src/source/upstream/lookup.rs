@@ -1,9 +1,10 @@
 //! Looks up narinfos at the *upstreams* of a cache, the external binary caches that are configured for it.
 //!
-//! A request to an overloaded upstream is repeated for a few seconds. Every other failure is a miss. So is a narinfo
-//! that the cache would refuse to publish (`may_show`), such as one with a forged signature of the cache's own key.
+//! A request to an overloaded upstream is repeated for a few seconds. A narinfo counts as unknown if the cache would
+//! refuse to publish it (`may_show`), such as one with a forged signature of the cache's own key.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::future::ready;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -17,6 +18,7 @@ use tokio::time::{sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 use tracing::instrument;
 
+use crate::api::diagnosis::MissReason;
 use crate::caches::Cache;
 use crate::caches::signatures::may_show;
 use crate::config::{Config, UpstreamConfig};
@@ -47,6 +49,8 @@ pub(super) struct NarinfoFinder {
 /// Identifies a path of a cache by the cache's local id ([`Cache::serial`]) and the path's hash part.
 type LookupKey = (u32, StorePathHash);
 
+type NarinfoLookup = Result<Arc<FoundNarinfo>, MissReason>;
+
 struct LookupState {
     lookups: BTreeMap<LookupKey, RunningLookup>,
     hits: ExpiringMap<LookupKey, Arc<FoundNarinfo>>,
@@ -61,15 +65,26 @@ struct LookupState {
 struct RunningLookup {
     query: Arc<NarinfoQuery>,
     /// Changes once, when the lookup ends.
-    outcome: watch::Receiver<Option<Arc<FoundNarinfo>>>,
+    outcome: watch::Receiver<NarinfoLookup>,
 }
 
 /// An upstream's response to a query.
 enum UpstreamReply {
     Found(Arc<FoundNarinfo>),
     Absent,
-    /// The query was skipped or failed, or the response is untrusted.
+    /// The response is malformed or untrusted, or the upstream refuses this node.
     Unknown,
+    /// The query has failed or was skipped because of an outage.
+    Unreachable,
+}
+
+impl UpstreamReply {
+    fn failure_of(upstream: &UpstreamServer) -> Self {
+        match upstream.health().outage() {
+            Some(_) => Self::Unreachable,
+            None => Self::Unknown,
+        }
+    }
 }
 
 impl NarinfoFinder {
@@ -108,7 +123,7 @@ impl NarinfoFinder {
         self: &Arc<Self>,
         cache: &Arc<Cache>,
         hash: StorePathHash,
-    ) -> Option<Arc<FoundNarinfo>> {
+    ) -> NarinfoLookup {
         let time_limit = self.deadline;
         self.look_up(cache, hash, |sent_at| sent_at + time_limit)
             .await
@@ -123,20 +138,21 @@ impl NarinfoFinder {
         cache: &Arc<Cache>,
         hash: StorePathHash,
         nar: &NarHash,
-    ) -> Option<Arc<FoundNarinfo>> {
+    ) -> NarinfoLookup {
         let deadline = Instant::now() + NAR_LOOKUP_MAX;
         let found = self.look_up(cache, hash, |_| deadline).await?;
         if found.info.nar_hash == *nar {
-            return Some(found);
+            return Ok(found);
         }
         // Upstreams may have different NARs for one path.
         let tried = BTreeSet::from([found.upstream]);
         let other = self.find_elsewhere(&found, &tried, |info: &PathInfo| {
             info.nar_hash == *nar && may_show(cache, info)
         });
-        let found = timeout_at(deadline.into(), other).await.ok()??;
+        let found = timeout_at(deadline.into(), other).await.ok().flatten();
+        let found = found.ok_or(MissReason::Unknown)?;
         self.state().remember_nar(cache.serial, &found);
-        Some(found)
+        Ok(found)
     }
 
     /// Returns a cached hit, or waits for a lookup. `until` maps the time of the lookup's latest request to a deadline.
@@ -145,25 +161,23 @@ impl NarinfoFinder {
         cache: &Arc<Cache>,
         hash: StorePathHash,
         until: impl Fn(Instant) -> Instant,
-    ) -> Option<Arc<FoundNarinfo>> {
+    ) -> NarinfoLookup {
         let eligible = self.upstreams_of(cache);
         if eligible.is_empty() {
-            return None;
+            return Err(MissReason::Unknown);
         }
         let key = (cache.serial, hash);
         if let Some(found) = self.cached_hit(cache, &key) {
-            return Some(found);
+            return Ok(found);
         }
         let RunningLookup { query, mut outcome } = self.start(cache, key, eligible)?;
         let deadline = || until(*query.requested_at.lock());
         loop {
             let over = timeout_at(deadline().into(), outcome.changed());
-            if self.closing.run_until_cancelled(over).await?.is_ok() {
-                return outcome.borrow().clone();
-            }
-            // A retry of the request may have moved the deadline in the meantime.
-            if Instant::now() >= deadline() {
-                return None;
+            match self.closing.run_until_cancelled(over).await {
+                // A retry of the request may have moved the deadline in the meantime.
+                Some(Err(_)) if Instant::now() < deadline() => {}
+                Some(_) | None => return outcome.borrow().clone(),
             }
         }
     }
@@ -201,22 +215,24 @@ impl NarinfoFinder {
         self.state().skipped.find(&key, Instant::now()).is_none()
     }
 
-    /// Joins or starts a lookup. Returns `None` for a cached miss, or if too many lookups are in flight.
+    /// Joins or starts a lookup. Fails for a cached miss, or if too many lookups are in flight.
     fn start(
         self: &Arc<Self>,
         cache: &Arc<Cache>,
         key: LookupKey,
         eligible: Vec<usize>,
-    ) -> Option<RunningLookup> {
+    ) -> Result<RunningLookup, MissReason> {
         let mut state = self.state();
         if state.misses.find(&key, Instant::now()).is_some() {
-            return None;
+            return Err(MissReason::Unknown);
         }
         if let Some(lookup) = state.lookups.get(&key) {
-            return Some(lookup.clone());
+            return Ok(lookup.clone());
         }
-        let permit = Arc::clone(&self.permits).try_acquire_owned().ok()?;
-        let (done, outcome) = watch::channel(None);
+        let permit = Arc::clone(&self.permits)
+            .try_acquire_owned()
+            .map_err(|_| MissReason::Busy)?;
+        let (done, outcome) = watch::channel(Err(MissReason::UpstreamUnreachable));
         let query = Arc::new(NarinfoQuery {
             hash: key.1,
             store_dir: cache.settings.store_dir.clone(),
@@ -236,7 +252,7 @@ impl NarinfoFinder {
             lookups.stop.run_until_cancelled(lookup).await;
             drop(permit);
         });
-        Some(lookup)
+        Ok(lookup)
     }
 
     /// Queries upstreams by priority until one has the path. Those of equal priority form a group, and are queried at
@@ -246,7 +262,7 @@ impl NarinfoFinder {
         self: &Arc<Self>,
         cache: &Cache,
         query: Arc<NarinfoQuery>,
-        done: watch::Sender<Option<Arc<FoundNarinfo>>>,
+        done: watch::Sender<NarinfoLookup>,
     ) {
         let priority = |index: usize| self.upstreams[index].priority.load(Ordering::Relaxed);
         let mut groups = groups(&query.eligible, priority);
@@ -254,7 +270,9 @@ impl NarinfoFinder {
         // Upstreams count as late just before callers time out, so that their next query sees the updated health.
         let late_at = Instant::now() + deadline - deadline / 10;
         let mut requests = JoinSet::new();
+        let mut probes = JoinSet::new();
         let mut found = None;
+        let mut reason = MissReason::Unknown;
         let mut is_absent = true;
         while found.is_none() && !(groups.is_empty() && requests.is_empty()) {
             let head_start = deadline / HEAD_START_DIVISOR;
@@ -269,13 +287,17 @@ impl NarinfoFinder {
                 // An upstream must not be marked slow just because it was queried late.
                 let time_limit = left.max(head_start);
                 for index in groups.pop_front().unwrap_or_default() {
-                    if self.upstreams[index].try_admit() {
-                        let lookups = Arc::clone(self);
-                        let query = Arc::clone(&query);
-                        requests
-                            .spawn(async move { lookups.request(index, &query, time_limit).await });
+                    let upstream = &self.upstreams[index];
+                    let lookups = Arc::clone(self);
+                    let query = Arc::clone(&query);
+                    let request = async move { lookups.request(index, &query, time_limit).await };
+                    if !upstream.try_admit() {
+                        requests.spawn(ready(UpstreamReply::failure_of(upstream)));
+                    } else if upstream.health().is_timing_out(Instant::now()) {
+                        probes.spawn(request);
+                        requests.spawn(ready(UpstreamReply::Unreachable));
                     } else {
-                        is_absent = false;
+                        requests.spawn(request);
                     }
                 }
                 continue;
@@ -286,13 +308,15 @@ impl NarinfoFinder {
                 }
                 UpstreamReply::Absent => {}
                 UpstreamReply::Found(_) | UpstreamReply::Unknown => is_absent = false,
+                UpstreamReply::Unreachable => reason = MissReason::UpstreamUnreachable,
             }
         }
         let key = (cache.serial, query.hash);
+        is_absent &= reason == MissReason::Unknown;
         self.state().record_outcome(key, found.as_ref(), is_absent);
         // If no caller is waiting, the result is still cached.
-        let _ = done.send(found);
-        while requests.join_next().await.is_some() {}
+        let _ = done.send(found.ok_or(reason));
+        while requests.join_next().await.is_some() || probes.join_next().await.is_some() {}
     }
 
     /// Queries one upstream, which counts as slow if it takes longer than `time_limit`.
@@ -308,7 +332,7 @@ impl NarinfoFinder {
             return UpstreamReply::Unknown;
         };
         let Some((text, took)) = upstream.fetch_narinfo(&url, query, time_limit).await else {
-            return UpstreamReply::Unknown;
+            return UpstreamReply::failure_of(upstream);
         };
         let parsed = text.map(|text| NarInfo::parse(&text, &query.store_dir));
         // A malformed field is a fault of one narinfo. Any other error suggests that the server is no binary cache.
@@ -388,7 +412,7 @@ impl NarinfoFinder {
         let url = &upstream.config.url;
         let path = &found.info.path;
         tracing::warn!(%url, %path, fault, "upstream sent a wrong NAR");
-        upstream.record_failure(FetchFailureKind::Immediate, fault.to_owned());
+        upstream.record_failure(FetchFailureKind::Permanent, fault.to_owned());
         self.skip_nar(found);
     }
 
@@ -463,7 +487,7 @@ fn groups(eligible: &[usize], priority: impl Fn(usize) -> i32) -> VecDeque<Vec<u
 
 /// Each priority group gets a head start of the deadline divided by this.
 const HEAD_START_DIVISOR: u32 = 4;
-/// Further concurrent lookups are treated as misses.
+/// Further concurrent lookups have to be repeated.
 const LOOKUPS_MAX: usize = 1024;
 /// Limits a lookup for a NAR request. This exceeds the default timeout of an upstream.
 const NAR_LOOKUP_MAX: Duration = Duration::from_secs(20);

@@ -1,6 +1,4 @@
 //! One *upstream*, an external binary cache: the requests for its narinfos and its `nix-cache-info`, and its health.
-//! It is *failing* if the last request failed. A timeout or several failures open a *circuit breaker*, which pauses the
-//! requests. It is *healthy* unless paused or not answering like a cache, and *dead* if paused and not merely slow.
 
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicI32, Ordering};
@@ -35,8 +33,6 @@ pub(super) struct UpstreamServer {
     pub(super) health: Mutex<UpstreamHealth>,
     pub(super) metrics: UpstreamMetrics,
     pub(super) has_logged_untrusted: AtomicBool,
-    /// Whether clients wait for its narinfos. If not, a timeout counts as an `Immediate` failure, with no long pause.
-    pub(super) delays_lookups: bool,
 }
 
 impl UpstreamServer {
@@ -54,7 +50,6 @@ impl UpstreamServer {
             priority: AtomicI32::new(config.priority.unwrap_or(PRIORITY_UNKNOWN)),
             health: Mutex::default(),
             has_logged_untrusted: AtomicBool::new(false),
-            delays_lookups: true,
             config,
             metrics,
         }
@@ -68,15 +63,8 @@ impl UpstreamServer {
         self.health.lock()
     }
 
-    /// Returns whether the circuit breaker allows a query now.
     pub(super) fn try_admit(&self) -> bool {
         self.health().try_admit(Instant::now())
-    }
-
-    /// Returns whether a NAR may be downloaded now. Unlike a query, that is allowed while the upstream is merely slow.
-    pub(super) fn try_admit_download(&self) -> bool {
-        let mut health = self.health();
-        !health.is_dead() || health.try_admit(Instant::now())
     }
 
     /// Records a good response, and logs the end of an outage.
@@ -102,17 +90,14 @@ impl UpstreamServer {
         self.health().is_refused = error.is_refusal();
     }
 
-    pub(super) fn record_failure(&self, mut kind: FetchFailureKind, cause: String) {
-        if !self.delays_lookups {
-            kind = FetchFailureKind::Immediate;
-        }
+    pub(super) fn record_failure(&self, kind: FetchFailureKind, cause: String) {
         self.metrics.errors.inc();
         let mut health = self.health();
-        let was_open = health.is_breaker_open();
+        let was_paused = health.is_paused();
         health.record_failure(Instant::now(), kind, cause.clone());
-        let opens = !was_open && health.is_breaker_open();
+        let is_new_pause = !was_paused && health.is_paused();
         drop(health);
-        if opens {
+        if is_new_pause {
             let url = &self.config.url;
             tracing::warn!(%url, cause, "upstream is paused");
         }

@@ -8,8 +8,9 @@ use std::collections::VecDeque;
 use std::io::Read;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use attic_p2p::link::Reachability;
 use attic_store::StoreError;
 use futures::future::BoxFuture;
 use tokio::runtime::Handle;
@@ -31,6 +32,7 @@ use crate::source::upstream::failover::{FailoverReader, TransferLimitsAndCounter
 use crate::source::upstream::lookup::NarinfoFinder;
 use crate::source::upstream::narinfo::FoundNarinfo;
 use crate::source::upstream::permits::{DownloadPermit, DownloadPermits};
+use crate::sys::http_client::FetchFailureKind;
 use crate::sys::task::blocking;
 
 /// The state that all downloads from upstreams share.
@@ -161,6 +163,17 @@ impl RemoteNar for UpstreamNar {
         })
     }
 
+    /// After an error status, Nix is better off with its next substituter, unless that is this same public cache.
+    fn reachability(&self) -> Reachability {
+        let health = self.context.lookups.upstreams[self.narinfo.upstream].health();
+        match health.outage() {
+            Some(FetchFailureKind::Overloaded { .. }) if self.context.keeps_nars => {
+                Reachability::Reachable
+            }
+            Some(_) | None => health.reachability(Instant::now()),
+        }
+    }
+
     /// Adds the path to the cache as a new one, or as a further copy if the delegate has published it.
     fn publication(&self) -> BoxFuture<'_, Option<PathToPublish>> {
         Box::pin(async {
@@ -212,8 +225,8 @@ impl NarTransfer for UpstreamTransfer {
     }
 
     /// Returns whether to run again. A delegate's failure is always retried, which ends because each is tried once. If
-    /// upstreams failed, the cached narinfo is dropped. Only a wrong NAR is retried then: `Unavailable` means that the
-    /// reader has already tried every upstream.
+    /// upstreams failed, the cached narinfo is dropped, except in an outage. Only a wrong NAR is retried then:
+    /// `Unavailable` means that the reader has already tried every upstream.
     fn on_failure(&mut self, error: &DownloadError) -> bool {
         let Some(reader) = &mut self.reader else {
             return false;
@@ -225,7 +238,7 @@ impl NarTransfer for UpstreamTransfer {
             return false;
         }
         let used_peer = reader.used_peer;
-        if !used_peer {
+        if !used_peer && (is_wrong || self.nar.reachability() != Reachability::Awaited) {
             let UpstreamNar { cache, narinfo, .. } = &*self.nar;
             self.nar.context.lookups.forget(cache, &narinfo.info);
             self.wrong_nars += 1;

@@ -58,14 +58,19 @@ impl fmt::Display for RedirectedOrigin {
 }
 
 impl FetchError {
-    /// Tells timeouts from other failures. A timeout has delayed a client, so the caller pauses the server for longer.
     pub(crate) fn kind(&self) -> FetchFailureKind {
         match self {
-            Self::Timeout(_)
-            | Self::Send(HttpError::ResponseTimeout(_) | HttpError::ConnectTimeout(_)) => {
-                FetchFailureKind::Timeout
+            Self::Timeout(waited) | Self::Send(HttpError::ResponseTimeout(waited)) => {
+                FetchFailureKind::Timeout(*waited)
             }
-            _ => FetchFailureKind::Immediate,
+            Self::Send(HttpError::ConnectTimeout(_)) => FetchFailureKind::Timeout(Duration::ZERO),
+            Self::Send(_) | Self::Broken(_) => FetchFailureKind::Disconnected,
+            Self::Status { retry_after, .. } if self.is_overload() => {
+                FetchFailureKind::Overloaded {
+                    retry_after: retry_after.unwrap_or_default(),
+                }
+            }
+            _ => FetchFailureKind::Permanent,
         }
     }
 
@@ -112,9 +117,14 @@ impl FetchError {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FetchFailureKind {
-    Timeout,
-    /// The request failed without a timeout.
-    Immediate,
+    /// The server has been silent for at least this long.
+    Timeout(Duration),
+    /// No connection could be made, or it broke.
+    Disconnected,
+    /// The server has responded with a status after which Nix would try again.
+    Overloaded { retry_after: Duration },
+    /// The server has responded, and would respond alike to a retry.
+    Permanent,
 }
 
 /// Parses a `Retry-After`, which is a number of seconds or a date.

@@ -30,6 +30,12 @@ impl RetryState {
         self.pause(error, Instant::now(), f64::from(random_fraction) / 256.0)
     }
 
+    /// Records a failure that does not count against the number of retries. Returns whether there is time for another.
+    pub(crate) fn has_time_left(&mut self) -> bool {
+        let first_failure = self.first_failure.get_or_insert_with(Instant::now);
+        first_failure.elapsed() < self.time_max
+    }
+
     fn pause(
         &mut self,
         error: &FetchError,

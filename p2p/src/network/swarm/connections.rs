@@ -43,6 +43,7 @@ impl SwarmTask<'_> {
         // There is an `attempt` if this node dialed. An address at which a direct dial succeeded is worth remembering.
         let is_dialable = attempt.is_some() && relay.is_none();
         connection.is_dialable = is_dialable;
+        self.state.links.link_to(node).record_connected();
         self.add_connection(node, peer_id, connection);
         if is_dialable {
             let dialer = &mut self.state.dialer;
@@ -192,8 +193,9 @@ impl SwarmTask<'_> {
                 // The two nodes may see the connections in different orders, so only the lower id chooses.
                 self.state.me < node
             } else {
-                // The new connection may be a reachability probe (autonat), whose result comes over the old one.
-                !self.state.options.autonat
+                // Unless this node has dialed it, the new connection may be a reachability probe (autonat), whose
+                // result comes over the old one.
+                peer.best().is_dialable || !self.state.options.autonat
             };
             if may_close {
                 self.swarm.close_connection(other.id);
@@ -284,6 +286,13 @@ impl SwarmTask<'_> {
         self.reservations.remove(&node);
         self.on_relay_lost(node);
         let now = Instant::now();
+        let dialer = &self.state.dialer;
+        let link = self.state.links.link_to(node);
+        if dialer.needs_connection(now, &node) && !dialer.members().is_stranger(&node) {
+            link.record_lost();
+        } else {
+            link.record_unneeded();
+        }
         self.state.dialer.peer_down(now, node);
         if !self.state.dialer.needs_connection(now, &node) {
             self.searches.end(&node);

@@ -105,7 +105,7 @@ impl SwarmTask<'_> {
 
     pub(super) fn dial(&mut self, mut attempt: DialAttempt, mut addresses: Vec<Multiaddr>) {
         let peer = attempt.node.and_then(|node| node.peer_id());
-        // A directly connected node is dialed only to move to a nearer address. Finding none is then no failure.
+        // A directly connected node is dialed only to replace its connection. Finding no address is then no failure.
         if attempt.replaces_connection {
             if addresses.is_empty() {
                 return;

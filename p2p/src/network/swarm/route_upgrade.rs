@@ -57,7 +57,7 @@ impl SwarmTask<'_> {
 }
 
 /// Returns the address if a TCP handshake with it takes no longer than `limit`.
-async fn connects_within(address: Multiaddr, limit: Duration) -> Option<Multiaddr> {
+pub(super) async fn connects_within(address: Multiaddr, limit: Duration) -> Option<Multiaddr> {
     let started_at = Instant::now();
     let connecting = TcpStream::connect(socket_address(&address)?);
     timeout(limit, connecting).await.ok()?.ok()?;

@@ -17,11 +17,12 @@ fn each_situation_has_its_sides() {
         ..speed_test
     };
     let failed = |sides, rest| ChoiceInputs {
-        has_failed: PerSide(sides),
+        is_absent: PerSide(sides),
+        is_waiting: PerSide(sides),
         ..rest
     };
     let retried = |rest| ChoiceInputs {
-        may_retry: PerSide([true; 2]),
+        is_waiting: PerSide([false; 2]),
         ..failed([false, true], rest)
     };
     let left = |bytes: [u64; 2]| ChoiceInputs {
@@ -272,6 +273,15 @@ fn the_members_are_tried_again_when_the_public_cache_slows_down_to_their_old_rat
     let mut fetch = SimulatedDownload::new(Near);
     assert!(fetch.run(3, [1, 10]) > 0.9);
     assert!(fetch.run(3, [10, 1]) < 0.2);
+}
+
+#[test]
+fn a_side_that_was_measured_during_a_dip_is_soon_measured_again() {
+    let mut fetch = SimulatedDownload::new(Near);
+    fetch.run(4, [2, 1]);
+    assert_eq!(fetch.leader(), Members);
+    fetch.run(4, [2, 10]);
+    assert_eq!(fetch.leader(), PublicCache);
 }
 
 #[test]

@@ -1,0 +1,81 @@
+//! Tells the sources of NARs which members respond and which are worth waiting for, and tries to regain contact with
+//! those. All of it comes from each member's [`PeerLink`](attic_p2p::link::PeerLink).
+
+use std::time::Duration;
+
+use attic_p2p::ids::NodeId;
+use attic_p2p::link::{PROBE_INTERVAL, Reachability};
+use tokio::time::timeout;
+
+use crate::cluster::network::context::ClusterContext;
+use crate::cluster::network::request::ReadClock;
+use crate::sys::task::spawn;
+
+impl ClusterContext {
+    /// Nobody waits for a member that has left or is banned, or whose connection cannot carry NARs.
+    pub(crate) fn reachability(&self, node: NodeId) -> Reachability {
+        let status = self.network.status();
+        let is_unusable = match status.peer(&node) {
+            Some(peer) => !peer.supports_bulk,
+            None => {
+                status.bans.iter().any(|ban| ban.node == node)
+                    || !self.view.directory().is_current(node)
+            }
+        };
+        if is_unusable {
+            return Reachability::GivenUp;
+        }
+        self.network.link(node).reachability()
+    }
+
+    pub(crate) fn is_reachable(&self, node: NodeId) -> bool {
+        self.is_connected(&node) && self.reachability(node) == Reachability::Reachable
+    }
+
+    pub(crate) fn is_any_awaited(&self, nodes: &[NodeId]) -> bool {
+        let mut states = nodes.iter().map(|node| self.reachability(*node));
+        states.any(|state| state == Reachability::Awaited)
+    }
+
+    /// Returns `GivenUp` if there are no nodes.
+    pub(crate) fn best_reachability(&self, nodes: &[NodeId]) -> Reachability {
+        if nodes.iter().any(|node| self.is_reachable(*node)) {
+            Reachability::Reachable
+        } else if self.is_any_awaited(nodes) {
+            Reachability::Awaited
+        } else {
+            Reachability::GivenUp
+        }
+    }
+
+    /// Finds out in the background whether these members are there, unless one of them is sending. A connected member
+    /// gets a small request, and one that is out of reach is dialed anew. Callers repeat this while they wait.
+    pub(crate) fn probe(&self, nodes: &[NodeId]) {
+        let is_sending = |node: &NodeId| {
+            self.is_reachable(*node) && self.network.link(*node).silence() < PROBE_AFTER
+        };
+        if nodes.iter().any(is_sending) {
+            return;
+        }
+        for &node in nodes {
+            let is_worth_probing =
+                self.is_connected(&node) || self.reachability(node) == Reachability::Awaited;
+            if is_worth_probing && self.network.link(node).try_begin_probe() {
+                spawn(self.clone().probe_once(node));
+            }
+        }
+    }
+
+    async fn probe_once(self, node: NodeId) {
+        if self.is_connected(&node) {
+            // Only the link's record matters, which a late reply updates too.
+            let _ = timeout(PROBE_INTERVAL, self.call_prompt(node, ReadClock, None)).await;
+        }
+        if self.reachability(node) == Reachability::Awaited {
+            self.network.redial(node).await;
+        }
+    }
+}
+
+/// A source is probed once it has sent nothing for this long while it is needed.
+pub(crate) const PROBE_AFTER: Duration = Duration::from_millis(500);
