@@ -19,6 +19,7 @@ mod cluster;
 mod collection;
 mod cpu;
 mod dead;
+mod disturbances;
 mod hooks;
 mod huge;
 pub mod locators;
@@ -57,6 +58,9 @@ pub enum Benchmark {
     /// `ATTIC_NODE_BENCH_RTT_MS`, `ATTIC_NODE_BENCH_LOSS_PERCENT`, `ATTIC_NODE_BENCH_ROUTES` (some of
     /// cache,store) and `ATTIC_NODE_BENCH_NIX`
     Lines,
+    /// The share of 100 fetches (`ATTIC_NODE_BENCH_SEEDS`) that fail during random outages, against a
+    /// laptop without a node: ten minutes; not among `all`
+    Disturbances,
     /// Resident memory while Nix fetches 10,000 paths (`ATTIC_NODE_BENCH_PATHS`), then 10 GiB
     /// (`ATTIC_NODE_BENCH_GIB`), from a member: needs 14 GB of disk; not among `all`
     ClosureMemory,
@@ -179,7 +183,7 @@ impl ResultRow {
 pub fn run(subjects: &[Benchmark], repeat: u32) -> Vec<ResultRow> {
     build_release();
     // In run order, each with whether `all` includes it.
-    let benchmarks: [(Benchmark, bool, BenchmarkFn); 24] = [
+    let benchmarks: [(Benchmark, bool, BenchmarkFn); 25] = [
         (Benchmark::Nar, true, serve::warm_nar),
         (Benchmark::Narinfo, true, serve::narinfo_hits),
         (Benchmark::Push, true, push::push),
@@ -192,6 +196,9 @@ pub fn run(subjects: &[Benchmark], repeat: u32) -> Vec<ResultRow> {
         (Benchmark::Home, false, closure::home::home),
         (Benchmark::Update, false, closure::update::update),
         (Benchmark::Lines, false, |_| closure::lines::lines()),
+        (Benchmark::Disturbances, false, |_| {
+            disturbances::disturbances()
+        }),
         (Benchmark::ClosureMemory, false, |_| {
             closure::memory::memory()
         }),

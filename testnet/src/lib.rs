@@ -47,6 +47,7 @@ pub mod certificate;
 pub mod cli;
 pub mod cluster;
 pub mod corpus;
+pub mod disturbances;
 pub mod garage;
 pub mod http;
 pub mod jwt;

@@ -37,6 +37,7 @@ mod upstream;
 mod workstation;
 
 mod long {
+    mod disturbances;
     mod machines;
     mod narinfo;
     mod nix_settings;
