@@ -36,7 +36,7 @@ use crate::source::peers::PeerSource;
 use crate::source::race::RaceSourceFinder;
 use crate::source::race::sides::RaceSources;
 use crate::source::upstream::UpstreamSource;
-use crate::source::{LookupFuture, PathSource, SearchScope};
+use crate::source::{LookupFuture, PathSource};
 use crate::sys::log::chain;
 
 pub(crate) use crate::source::miss::Miss;
@@ -196,10 +196,7 @@ impl PathResolver {
             && let Some(id) = cache.settings.shared_as
             && let Some(cluster) = self.cluster.get()
             && cluster.is_store_faster(id, &hash, &query.nar)
-            && let Ok(found) = cluster
-                .nix_stores
-                .find_nar(&query, SearchScope::Likely)
-                .await
+            && let Ok(found) = cluster.nix_stores.find_nar(&query).await
         {
             return found;
         }
@@ -259,7 +256,7 @@ impl PathResolver {
         self.published_path(&query.cache, query.path?).await;
         let sources = self.sources(&query.cache, OwnNixStoreUse::Hidden, |_, _| None);
         for ranked in sources.await {
-            let Ok(path) = ranked.source.find_nar(query, SearchScope::Likely).await else {
+            let Ok(path) = ranked.source.find_nar(query).await else {
                 continue;
             };
             // A push does not wait through an outage.
@@ -282,7 +279,7 @@ impl PathResolver {
         purpose: DownloadPurpose,
     ) -> Option<DownloadHandle> {
         for ranked in self.cache_sources(&query.cache).await {
-            if let Ok(path) = ranked.source.find_nar(query, SearchScope::Likely).await {
+            if let Ok(path) = ranked.source.find_nar(query).await {
                 return self.store(&path, purpose).await;
             }
         }

@@ -34,6 +34,7 @@ pub(crate) mod nix_stores;
 pub(crate) mod own_store;
 pub(crate) mod peers;
 pub(crate) mod public_caches;
+pub(crate) mod queue_positions;
 pub(crate) mod race;
 pub(crate) mod samples;
 pub(crate) mod upstream;
@@ -45,7 +46,7 @@ pub(crate) trait PathSource: Send + Sync {
     fn find_path<'a>(&'a self, cache: &'a Arc<Cache>, hash: StorePathHash) -> LookupFuture<'a>;
 
     /// Finds a path that has the NAR.
-    fn find_nar<'a>(&'a self, query: &'a NarQuery, scope: SearchScope) -> LookupFuture<'a>;
+    fn find_nar<'a>(&'a self, query: &'a NarQuery) -> LookupFuture<'a>;
 }
 
 pub(crate) type LookupFuture<'a> = BoxFuture<'a, Result<RemotePath, Miss>>;
@@ -57,8 +58,6 @@ pub(crate) struct RemotePath {
     pub(crate) info: PathInfo,
     pub(crate) origin: Origin,
     pub(crate) nar: Arc<dyn RemoteNar>,
-    /// This is false if only a download can show whether the source has the NAR.
-    pub(crate) is_confirmed: bool,
 }
 
 /// A request for a NAR.
@@ -82,24 +81,14 @@ impl NarQuery {
     }
 
     /// Returns the path, for a source that finds NARs only by it.
-    fn named_path(&self) -> Result<StorePathHash, Miss> {
+    pub(crate) fn named_path(&self) -> Result<StorePathHash, Miss> {
         self.path.ok_or(Miss::UNKNOWN)
     }
 
-    fn check_nar(&self, found: RemotePath) -> Result<RemotePath, Miss> {
+    pub(crate) fn check_nar(&self, found: RemotePath) -> Result<RemotePath, Miss> {
         if found.info.nar_hash != self.nar {
             return Err(Miss::UNKNOWN);
         }
         Ok(found)
     }
-}
-
-/// How widely a source searches for a NAR.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum SearchScope {
-    /// The source searches only where it knows or expects the NAR to be.
-    Likely,
-    /// The source searches everywhere else. Nix remembers a NAR's URL for a month, and a miss fails its substitution,
-    /// so this second pass follows when no source had the NAR in a `Likely` place.
-    LastResort,
 }

@@ -34,6 +34,7 @@ mod lifetimes;
 mod long_paths;
 mod losses;
 mod member;
+mod misses;
 mod names;
 mod own_builds;
 mod parsers;

@@ -2,7 +2,7 @@
 //!
 //! A [`FetchScheduler`] plans the download of one NAR from any number of sources. It does no I/O: it takes events and
 //! the time, returns actions, and draws its randomness from a seed. The caller moves the bytes and verifies every chunk
-//! before it reports it. A *source* is a peer or the bucket, and a *section* is a run of chunks.
+//! before it reports it, and keeps looking for *sources*: peers or the bucket. A *section* is a run of chunks.
 //!
 //! - A client reads in order, so the [`WINDOW_SECTIONS`] sections at its position are fetched first, in order. The
 //!   others, up to the caller's read-ahead limit, are fetched rarest first, and the seed breaks ties. Nodes that fetch
@@ -32,7 +32,7 @@ mod requests; // Tracks the requests in flight.
 mod schedule; // Chooses the next section and its source.
 mod sources; // Tracks which source has which sections.
 mod stalls; // Cancels stalled requests, and hedges late ones.
-mod starvation; // Searches for more sources, or gives up.
+mod starvation; // Gives up when no chunk can be expected.
 
 #[cfg(test)]
 mod tests;
@@ -116,10 +116,8 @@ pub struct FetchScheduler {
     /// When the download last had a reason to wait: a source was busy or reserved for more urgent downloads, or a
     /// neighbour had an intent.
     deferred_at: Duration,
-    /// Since when no request has been in flight, and since when no source has had a needed section.
-    starved_since: Option<Duration>,
+    /// Since when no source has had a needed section.
     sourceless_since: Option<Duration>,
-    searched_at: Option<Duration>,
     is_finished: bool,
     /// The actions that the current call will return.
     actions: Vec<FetchAction>,
@@ -150,9 +148,7 @@ impl FetchScheduler {
             urgency: DownloadUrgency::Client,
             queue_entries: Vec::new(),
             deferred_at: now,
-            starved_since: None,
             sourceless_since: None,
-            searched_at: None,
             is_finished: false,
             actions: Vec::new(),
         }

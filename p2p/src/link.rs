@@ -261,6 +261,12 @@ impl PeerLink {
         progress.has_delivered_since(since - self.links.epoch)
     }
 
+    /// The time since the last progress.
+    pub fn idle_time(&self) -> Duration {
+        let progressed_at = self.peer().progress.last_progress_at();
+        self.links.now().saturating_sub(progressed_at)
+    }
+
     /// The time since the last progress, minus the expected delay.
     pub fn silence(&self) -> Duration {
         self.progress().silence(self.links.now(), Duration::ZERO)

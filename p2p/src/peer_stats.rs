@@ -46,6 +46,8 @@ pub struct PeerTable {
 pub enum DownloadUrgency {
     /// A client is waiting for the download.
     Client,
+    /// A client is waiting, but a server outside the cluster could deliver the NAR too.
+    Replaceable,
     /// A client will request the NAR soon.
     Ahead,
     /// A background copy, which nobody waits for.

@@ -138,6 +138,12 @@ impl Download {
         });
     }
 
+    pub(crate) fn set_replaceable(&self, is_replaceable: bool) {
+        self.state.send_if_modified(|state| {
+            std::mem::replace(&mut state.is_replaceable, is_replaceable) != is_replaceable
+        });
+    }
+
     pub(crate) fn is_available(&self) -> bool {
         self.state.borrow().is_available
     }
@@ -163,9 +169,11 @@ impl Download {
 
     /// Returns the priority of the most urgent handle. `Copy`, for background copies, is the lowest.
     pub(crate) fn urgency(&self) -> DownloadUrgency {
-        let handles = &self.state.borrow().handles;
-        let urgencies = handles.iter().map(|purpose| purpose.urgency());
-        urgencies.min().unwrap_or(DownloadUrgency::Copy)
+        let state = self.state.borrow();
+        match state.handles.iter().map(|purpose| purpose.urgency()).min() {
+            Some(DownloadUrgency::Client) if state.is_replaceable => DownloadUrgency::Replaceable,
+            urgency => urgency.unwrap_or(DownloadUrgency::Copy),
+        }
     }
 
     pub(crate) fn take_requesters(&self) -> Vec<NodeId> {

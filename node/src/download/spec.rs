@@ -20,8 +20,6 @@ pub(crate) struct DownloadSpec {
     /// The local id of the cache and the path that the NAR is kept for. It is `None` if the NAR is only served.
     pub(crate) keep_as: Option<(u32, StorePathHash)>,
     pub(crate) withheld: WithheldBytes,
-    /// How long a client waits for the first bytes.
-    pub(crate) timeout: Duration,
     /// How long the transfer goes on without a handle, so that a client can reconnect.
     pub(crate) linger: Duration,
 }

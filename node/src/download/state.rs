@@ -29,6 +29,8 @@ pub(super) struct DownloadState {
     pub(super) is_available: bool,
     /// Whether a source is sending chunks, even if for another download. This one is then not stalled, only waiting.
     pub(super) is_queued: bool,
+    /// Whether a public cache could deliver the NAR too. The members then first send the NARs that only they have.
+    pub(super) is_replaceable: bool,
     /// The number of leading blocks that the verification has processed.
     pub(super) checked: usize,
     /// Whether a pass-through has skipped chunks, as its reader began mid-NAR. Only chunk hashes can then be checked.
@@ -78,6 +80,7 @@ impl DownloadState {
             withheld,
             is_available: false,
             is_queued: false,
+            is_replaceable: false,
             checked: 0,
             is_partial: false,
             released_blocks: 0,

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use attic_p2p::link::{OUTAGE_MAX, Reachability};
 use attic_store::PathInfo;
+use futures::FutureExt;
 use tokio::time::{Instant, sleep, timeout_at};
 use tracing::instrument;
 
@@ -22,7 +23,7 @@ use crate::resolve::{
     ClusterSources, EarlyDownload, Miss, NarQuery, OwnNixStoreUse, PathResolver, RemotePath,
     log_unavailable,
 };
-use crate::source::SearchScope;
+use crate::source::PathSource;
 use crate::source::race::reader::RaceReader;
 use crate::source::race::running::DownloadRace;
 use crate::sys::log::REQUEST_SPAN_TARGET;
@@ -99,7 +100,7 @@ where
         }
     }
 
-    /// Tries each source where it expects the NAR (`Likely`), then the public cache, and then everywhere else.
+    /// Tries each source, then the public cache, and then peers whose announcement may not have arrived yet.
     pub(crate) async fn search_once(&mut self) -> SearchResult<T> {
         let Self {
             resolver, query, ..
@@ -111,20 +112,15 @@ where
             is_faster.then_some(Duration::ZERO)
         };
         let sources = resolver.sources(&query.cache, self.own, stores_lead).await;
-        for scope in [SearchScope::Likely, SearchScope::LastResort] {
-            if scope == SearchScope::LastResort {
-                let found = self.find_without_holder().await;
-                match self.open(found).await {
-                    Ok(resolved) => return Ok(resolved),
-                    Err(miss) => misses.push(miss),
-                }
-            }
-            for ranked in &sources {
-                let found = ranked.source.find_nar(query, scope).await;
-                match self.open(found).await {
-                    Ok(resolved) => return Ok(resolved),
-                    Err(miss) => misses.push(miss),
-                }
+        let lookups = sources.iter().map(|ranked| ranked.source.find_nar(query));
+        let last_resorts = [
+            find_without_holder(resolver, query, self.own).boxed(),
+            find_unannounced(resolver, query).boxed(),
+        ];
+        for lookup in lookups.chain(last_resorts).collect::<Vec<_>>() {
+            match self.open(lookup.await).await {
+                Ok(resolved) => return Ok(resolved),
+                Err(miss) => misses.push(miss),
             }
         }
         let is_public_cache_out = misses
@@ -169,15 +165,6 @@ where
         Ok(ResolvedNar::Remote(selected, Some(reader)))
     }
 
-    /// Finds the NAR at its public cache when no member can deliver it. That serves only local clients, uncompressed.
-    async fn find_without_holder(&self) -> Result<RemotePath, Miss> {
-        if self.own == OwnNixStoreUse::Served || self.query.encoding == NarEncoding::Frames {
-            return Err(Miss::UNKNOWN);
-        }
-        let cluster = self.resolver.cluster.get().ok_or(Miss::UNKNOWN)?;
-        cluster.races.find_without_holder(self.query).await
-    }
-
     /// Starts to read the NAR that a lookup has found, from its source or in a race.
     async fn open(&mut self, found: Result<RemotePath, Miss>) -> SearchResult<T> {
         let Self {
@@ -195,10 +182,6 @@ where
         }
         let (selected, range) = (self.choose_range)(&spec, &path.info);
         let Some(range) = range else {
-            // Without a download, only a source that is sure to have the NAR may report it.
-            if !path.is_confirmed {
-                return Err(Miss::UNKNOWN);
-            }
             return Ok(ResolvedNar::Remote(selected, None));
         };
         let downloads = &resolver.downloads;
@@ -247,7 +230,7 @@ where
         let mut reader = DownloadReader::new(handle, self.query.encoding, range);
         let spec = path.nar.spec();
         let started = tokio::select! {
-            started = reader.start(Instant::now() + spec.timeout) => started,
+            started = reader.start(Instant::now() + NAR_HOLD_MAX) => started,
             () = until_out_of_reach(&*path.nar) => {
                 if !reader.handle().is_pass_through() {
                     self.interrupted.push(reader.handle().clone_for_client());
@@ -304,6 +287,34 @@ where
         };
         let is_public = || is_publicly_signed(&self.resolver.local, &self.query.cache, &path.info);
         Miss::outage(reason, reachability, is_public)
+    }
+}
+
+/// Finds the NAR at its public cache when no member can deliver it. That serves only local clients, uncompressed.
+async fn find_without_holder(
+    resolver: &PathResolver,
+    query: &NarQuery,
+    own: OwnNixStoreUse,
+) -> Result<RemotePath, Miss> {
+    if own == OwnNixStoreUse::Served || query.encoding == NarEncoding::Frames {
+        return Err(Miss::UNKNOWN);
+    }
+    let cluster = resolver.cluster.get().ok_or(Miss::UNKNOWN)?;
+    cluster.races.find_without_holder(query).await
+}
+
+/// Looks the NAR's path up as for a narinfo, which queries the peers.
+async fn find_unannounced(resolver: &PathResolver, query: &NarQuery) -> Result<RemotePath, Miss> {
+    let cluster = resolver.cluster.get().ok_or(Miss::UNKNOWN)?;
+    match cluster
+        .peers
+        .find_path(&query.cache, query.named_path()?)
+        .await
+    {
+        Ok(found) => query.check_nar(found),
+        Err(BUSY) => Err(BUSY),
+        // Any outage concerns another version of the path, or was reported by the lookup of the NAR.
+        Err(_) => Err(Miss::UNKNOWN),
     }
 }
 

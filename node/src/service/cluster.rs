@@ -64,6 +64,7 @@ use crate::source::chunks::slow_holders::SlowHolderDetector;
 use crate::source::cluster_path::ClusterPathFetcher;
 use crate::source::nix_stores::{MemberStoreWatcher, NixStoreSource};
 use crate::source::peers::PeerSource;
+use crate::source::queue_positions::QueuePositions;
 use crate::source::race::RaceSourceFinder;
 use crate::source::upstream::delegate::DelegateFinder;
 use crate::sys::task::blocking;
@@ -407,10 +408,15 @@ fn build_sources(
         Arc::clone(local),
         context.view.clone(),
     ));
+    let queues = QueuePositions::new(context.clone());
     let holders = Arc::new(ClusterHolders {
         local: Arc::clone(local),
         context: context.clone(),
-        slow_holders: SlowHolderDetector::new(context.clone(), exchange.clone()),
+        slow_holders: SlowHolderDetector {
+            context: context.clone(),
+            exchange: exchange.clone(),
+            queues: Arc::clone(&queues),
+        },
         finder: Arc::clone(finder),
         provenance: Arc::clone(&provenance),
         bucket: bucket.clone(),
@@ -439,7 +445,7 @@ fn build_sources(
     );
     let finder = Arc::clone(finder);
     let sources = ClusterSources {
-        races: RaceSourceFinder::new(Arc::clone(&finder), Arc::clone(&resolver.upstreams)),
+        races: RaceSourceFinder::new(Arc::clone(&finder), queues, Arc::clone(&resolver.upstreams)),
         view: context.view.clone(),
         peers: Arc::new(PeerSource { finder, paths }),
         bucket: bucket_source,

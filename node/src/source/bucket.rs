@@ -29,7 +29,7 @@ use crate::exchange::announced::AnnouncedNar;
 use crate::metrics::Origin;
 use crate::source::cluster_path::ClusterPathFetcher;
 use crate::source::miss::Miss;
-use crate::source::{LookupFuture, NarQuery, PathSource, SearchScope};
+use crate::source::{LookupFuture, NarQuery, PathSource};
 use crate::sys::task::blocking;
 
 /// Finds for the resolver the announced paths whose NAR the bucket can deliver, directly or through a delegate.
@@ -50,12 +50,8 @@ impl PathSource for BucketSource {
         })
     }
 
-    fn find_nar<'a>(&'a self, query: &'a NarQuery, scope: SearchScope) -> LookupFuture<'a> {
+    fn find_nar<'a>(&'a self, query: &'a NarQuery) -> LookupFuture<'a> {
         Box::pin(async move {
-            // The first pass covers all that the bucket has, so a wider search has nothing to add.
-            if scope != SearchScope::Likely {
-                return Err(Miss::UNKNOWN);
-            }
             let id = query.cache.settings.shared_as.ok_or(Miss::UNKNOWN)?;
             let record = self.finder.find_nar(id, query.nar, query.path).await;
             let record = record.ok_or(Miss::UNKNOWN)?;

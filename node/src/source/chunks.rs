@@ -10,7 +10,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_p2p::fetch::WAIT_MAX;
 use attic_p2p::provider;
 use attic_store::StorePathHash;
 use parking_lot::Mutex;
@@ -76,7 +75,6 @@ impl ChunkFetcher {
             file: Some(nar.file),
             keep_as: Some(keep_as),
             withheld: WithheldBytes::NarEnd,
-            timeout: WAIT_MAX,
             linger: LINGER,
         }
     }

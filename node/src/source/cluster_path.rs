@@ -67,7 +67,6 @@ impl ClusterPathFetcher {
                 origin,
                 used_at: unix_now(),
             }),
-            is_confirmed: true,
             origin,
         }
     }
@@ -170,19 +169,10 @@ impl RemoteNar for ClusterNar {
 
     fn reachability(&self) -> Reachability {
         let context = &self.paths.context;
-        let mut best = Reachability::GivenUp;
-        if self.origin == Origin::S3
-            && let Some(bucket) = context.view.bucket.get()
-        {
-            best = bucket.reachability();
-        }
-        if best == Reachability::Reachable {
-            return best;
-        }
-        match &self.senders()[..] {
-            // The NAR may still come from a member that has not announced it yet.
-            [] if self.origin == Origin::Peer => Reachability::Reachable,
-            senders => best.min(context.best_reachability(senders)),
+        let members = context.best_reachability(&self.senders());
+        match context.view.bucket.get() {
+            Some(bucket) if self.origin == Origin::S3 => members.min(bucket.reachability()),
+            Some(_) | None => members,
         }
     }
 

@@ -48,7 +48,7 @@ use crate::source::nix_stores::bases::DeltaBaseFinder;
 use crate::source::nix_stores::link::MemberStoreLink;
 use crate::source::nix_stores::member::MemberStore;
 use crate::source::nix_stores::transfer::PieceTransfer;
-use crate::source::{LookupFuture, NarQuery, PathSource, RemotePath, SearchScope};
+use crate::source::{LookupFuture, NarQuery, PathSource, RemotePath};
 use crate::sys::clock::until_next_second;
 use crate::sys::expiring_map::{ExpiringMap, expiring_map};
 use crate::sys::task::blocking;
@@ -59,7 +59,6 @@ mod link; // Sends requests to one member, and decides how long to wait.
 mod lookups; // Requests narinfos in batches.
 mod member; // Keeps one member's filters.
 mod progress; // Counts the bytes of a piece while it arrives.
-mod retry; // Repeats a request while the member says to retry later.
 mod transfer; // Fetches one NAR from several members, in pieces of 512 KiB.
 mod unhashed; // Tracks the members that have sent pieces without hashing the NAR first.
 mod window; // Limits the pieces in flight from one member.
@@ -77,8 +76,6 @@ pub(crate) struct NixStoreSource {
     /// Counts the overdue parts of NARs from all members. While there are any, this node's own network may be
     /// saturated, so the links wait longer before they consider a member silent.
     late_pieces: Arc<AtomicUsize>,
-    /// The paths that a member has just built, and that may still be missing from its filter.
-    expected: Mutex<ExpiringMap<StorePathHash, NodeId>>,
     offers: Mutex<ExpiringMap<StorePathHash, ConfirmedOffer>>,
 }
 
@@ -86,34 +83,25 @@ pub(crate) struct NixStoreSource {
 /// and may request the NAR while these members are out of reach.
 #[derive(Clone, Default)]
 struct ConfirmedOffer {
-    /// The members that were queried for the narinfo, and have not denied having the path.
+    /// The members that have built the path or were queried for its narinfo, and have not denied having it.
     sharers: Vec<NodeId>,
     is_publicly_signed: bool,
 }
 
 impl PathSource for NixStoreSource {
     fn find_path<'a>(&'a self, cache: &'a Arc<Cache>, hash: StorePathHash) -> LookupFuture<'a> {
-        Box::pin(
-            self.sync
-                .look_up(move || self.find(cache, hash, None, SearchScope::Likely)),
-        )
+        Box::pin(self.sync.look_up(move || self.find(cache, hash, None)))
     }
 
-    /// Nix stores send only uncompressed NARs, by path. `LastResort`, the second pass after every source has missed,
-    /// redials the members that offered the path, and ignores the filters, which are missing just after a start.
-    fn find_nar<'a>(&'a self, query: &'a NarQuery, scope: SearchScope) -> LookupFuture<'a> {
+    /// Nix stores send only uncompressed NARs, by path.
+    fn find_nar<'a>(&'a self, query: &'a NarQuery) -> LookupFuture<'a> {
         Box::pin(async move {
             if query.encoding != NarEncoding::Plain {
                 return Err(Miss::UNKNOWN);
             }
             let hash = query.named_path()?;
-            if scope == SearchScope::LastResort {
-                let sharers = self.confirmed_offer(&hash).sharers;
-                let network = &self.context.network;
-                // `reach` connects to any one node of a slice, so each sharer gets its own call.
-                join_all(sharers.chunks(1).map(|sharer| network.reach(sharer))).await;
-            }
-            self.find(&query.cache, hash, Some(query.nar), scope).await
+            let find = || self.find(&query.cache, hash, Some(query.nar));
+            self.sync.look_up(find).await
         })
     }
 }
@@ -137,7 +125,6 @@ impl NixStoreSource {
             sync: StartupSync(has_synced),
             late_pieces: Arc::default(),
             offers: Mutex::new(expiring_map(OFFERED_FOR, OFFERED_MAX)),
-            expected: Mutex::new(expiring_map(EXPECTED_FOR, EXPECTED_MAX)),
         });
         stores.tasks.spawn(Arc::clone(&stores).sync(peer_sync, end));
         stores
@@ -175,9 +162,13 @@ impl NixStoreSource {
         }
     }
 
-    /// Makes the next lookups of a path query this member, whatever its filter says.
+    /// Records that a member has built a path, so that lookups query it whatever its filter says.
     pub(crate) fn expect_path(&self, node: NodeId, hash: StorePathHash) {
-        self.expected.lock().insert(hash, node, 1, Instant::now());
+        let offer = ConfirmedOffer {
+            sharers: vec![node],
+            is_publicly_signed: false,
+        };
+        self.offers.lock().insert(hash, offer, 1, Instant::now());
     }
 
     /// Returns how long the resolver should wait for a sharer before it also queries all peers' caches. That pays only
@@ -246,14 +237,15 @@ impl NixStoreSource {
         cache: &Arc<Cache>,
         hash: StorePathHash,
         nar: Option<NarHash>,
-        scope: SearchScope,
     ) -> Result<RemotePath, Miss> {
         if !self.local.config.nix_store.take {
             return Err(Miss::UNKNOWN);
         }
         let id = cache.settings.shared_as.ok_or(Miss::UNKNOWN)?;
         let mut offer = self.confirmed_offer(&hash);
-        let members = self.candidates(id, hash, scope, &offer.sharers).await;
+        let members = self
+            .candidates(id, hash, nar.is_some(), &offer.sharers)
+            .await;
         let is_trusted = |info: &PathInfo| {
             *info.path.hash() == hash && self.local.nix_store.may_serve(cache, info)
         };
@@ -300,7 +292,6 @@ impl NixStoreSource {
         });
         Ok(RemotePath {
             origin: Origin::NixStore,
-            is_confirmed: true,
             info,
             nar,
         })
@@ -357,22 +348,17 @@ impl NixStoreSource {
         &self,
         cache: CacheId,
         hash: StorePathHash,
-        scope: SearchScope,
+        is_for_nar: bool,
         confirmed: &[NodeId],
     ) -> Vec<Arc<MemberStore>> {
         let mut nodes = self.context.connected();
-        let mut count_max = usize::MAX;
-        if scope == SearchScope::Likely {
-            let expected = self.expected.lock().find(&hash, Instant::now()).copied();
-            let members = self.members.lock();
-            let may_have = |member: &Arc<MemberStore>| member.may_have(cache, &hash);
-            nodes.retain(|node| {
-                expected == Some(*node)
-                    || confirmed.contains(node)
-                    || members.get(node).is_some_and(may_have)
-            });
-            count_max = MEMBERS_MAX;
-        }
+        // A missing NAR fails Nix's substitution, so a member is queried for one even before its filter has arrived.
+        let may_have = |member: &Arc<MemberStore>| {
+            member.may_have(cache, &hash) || (is_for_nar && member.is_first_offer_pending())
+        };
+        nodes.retain(|node| {
+            confirmed.contains(node) || self.members.lock().get(node).is_some_and(may_have)
+        });
         if nodes.is_empty() {
             return Vec::new();
         }
@@ -382,7 +368,7 @@ impl NixStoreSource {
         let allowed = self.check_privacy(move || store_audience(&context, (cache, hash), ranked));
         let members = allowed.await.into_iter().map(|node| self.member(node));
         let usable = members.filter(|member| !member.link.is_banned() && !member.link.is_silent());
-        usable.take(count_max).collect()
+        usable.take(MEMBERS_MAX).collect()
     }
 
     fn member(&self, node: NodeId) -> Arc<MemberStore> {
@@ -455,7 +441,6 @@ impl RemoteNar for NixStoreNar {
             file: None,
             keep_as: is_kept.then_some((self.cache.serial, *self.info.path.hash())),
             withheld: withheld_bytes(self.info.nar_size),
-            timeout: FIRST_BYTES_MAX,
             linger: LINGER,
         }
     }
@@ -522,13 +507,9 @@ pub(super) fn first_check(nar_size: u64) -> CheckLevel {
 const VERIFIED_FIRST_MAX: u64 = 64 << 20;
 /// This is low because each queried member may read the complete NAR to check it.
 const MEMBERS_MAX: usize = 4;
-/// A member checks a large path before it sends it. Nix gives up after five minutes.
-pub(super) const FIRST_BYTES_MAX: Duration = Duration::from_secs(240);
 /// The first offers get at least this long to arrive, because each takes two round trips or more.
 const SYNC_DEADLINE_MIN: Duration = Duration::from_secs(1);
 /// A transfer goes on for this long after its last client has left, so that the client can reconnect.
 const LINGER: Duration = Duration::from_secs(2);
 const OFFERED_FOR: Duration = Duration::from_secs(3600);
 const OFFERED_MAX: usize = 16_384;
-const EXPECTED_FOR: Duration = Duration::from_secs(60);
-const EXPECTED_MAX: usize = 4096;

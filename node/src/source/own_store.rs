@@ -25,8 +25,8 @@ use crate::metrics::Origin;
 use crate::nix_store::archive::PIECE_LEN;
 use crate::nix_store::checks::{CheckLevel, CheckOutcome};
 use crate::source::miss::Miss;
-use crate::source::nix_stores::{FIRST_BYTES_MAX, first_check, withheld_bytes};
-use crate::source::{LookupFuture, NarQuery, PathSource, RemotePath, SearchScope};
+use crate::source::nix_stores::{first_check, withheld_bytes};
+use crate::source::{LookupFuture, NarQuery, PathSource, RemotePath};
 use crate::sys::task::blocking;
 
 /// Finds paths in this machine's Nix store. The resolver creates one for each lookup that may use that store.
@@ -49,10 +49,10 @@ impl PathSource for OwnStoreSource {
         })
     }
 
-    /// A Nix store has no compressed NARs. The first round of the search (`Likely`) leaves nothing for a second one.
-    fn find_nar<'a>(&'a self, query: &'a NarQuery, scope: SearchScope) -> LookupFuture<'a> {
+    /// A Nix store has no compressed NARs.
+    fn find_nar<'a>(&'a self, query: &'a NarQuery) -> LookupFuture<'a> {
         Box::pin(async move {
-            if query.encoding != NarEncoding::Plain || scope != SearchScope::Likely {
+            if query.encoding != NarEncoding::Plain {
                 return Err(Miss::UNKNOWN);
             }
             query.check_nar(self.find_path(&query.cache, query.named_path()?).await?)
@@ -80,7 +80,6 @@ impl OwnStoreSource {
             info,
             origin: Origin::Local,
             nar: Arc::new(nar),
-            is_confirmed: true,
         })
     }
 }
@@ -99,7 +98,6 @@ impl RemoteNar for OwnStoreNar {
             file: None,
             keep_as: None,
             withheld: withheld_bytes(self.info.nar_size),
-            timeout: FIRST_BYTES_MAX,
             linger: Duration::ZERO,
         }
     }

@@ -6,8 +6,8 @@
 //! **Trust**: a path's record must be signed by a key of its cache. The record names the NAR's manifest (its list of
 //! chunks), and every chunk is checked against that as it arrives. A peer that sends a wrong chunk is banned.
 //!
-//! **Limits**: a lookup takes at most `mesh.deadline`, plus the time that a large cluster takes to dial a holder. The
-//! NAR comes from all connected holders at once ([`chunks`](crate::source::chunks)).
+//! **Limits**: a lookup takes at most `mesh.deadline`, and as long again if it has to dial a holder. The NAR comes from
+//! all connected holders at once ([`chunks`](crate::source::chunks)).
 
 use std::slice;
 use std::sync::Arc;
@@ -20,12 +20,12 @@ use tokio::time::timeout;
 
 use crate::api::diagnosis::MissReason;
 use crate::caches::Cache;
-use crate::cluster::directory::provenance::{is_publicly_signed, is_upstream};
+use crate::cluster::directory::provenance::is_publicly_signed;
 use crate::cluster::requests::finder::PathFinder;
 use crate::metrics::Origin;
 use crate::source::cluster_path::ClusterPathFetcher;
 use crate::source::miss::Miss;
-use crate::source::{LookupFuture, NarQuery, PathSource, RemotePath, SearchScope};
+use crate::source::{LookupFuture, NarQuery, PathSource};
 use crate::sys::task::blocking;
 
 /// Finds the paths that other members have in their caches, for the resolver.
@@ -35,30 +35,19 @@ pub(crate) struct PeerSource {
 }
 
 impl PeerSource {
-    /// Connects to a holder of any of a path's `versions` (records with different NARs). It waits beyond the lookup's
-    /// deadline only if the path has no other source.
-    async fn reach_holder(&self, cache: &Cache, versions: &[PathRecord]) {
-        let context = &self.finder.context;
+    /// Connects to a holder of any of a path's `versions` (records with different NARs).
+    async fn reach_holder(&self, versions: &[PathRecord]) {
         let holders: Vec<_> = versions
             .iter()
             .flat_map(|record| self.finder.holders_to_dial(&record.info.nar_hash))
             .collect();
-        if holders.is_empty() {
-            return;
-        }
-        let reach = || context.network.reach(&holders);
-        if timeout(self.finder.deadline, reach()).await.is_ok() {
-            return;
-        }
-        // If an upstream cache or the S3 bucket (`is_durable`) has the path, Nix must not wait for an offline member.
-        let is_elsewhere = |record: &PathRecord| {
-            let hash = *record.info.path.hash();
-            is_upstream(&context.local, cache, &record.info)
-                || (context.local.bucket.get().is_some()
-                    && context.view.is_durable(record.cache, hash))
-        };
-        if !versions.iter().any(is_elsewhere) {
-            reach().await;
+        if !holders.is_empty() {
+            // A holder that takes longer is awaited like one that has an outage.
+            let _ = timeout(
+                self.finder.deadline,
+                self.finder.context.network.reach(&holders),
+            )
+            .await;
         }
     }
 
@@ -94,7 +83,7 @@ impl PathSource for PeerSource {
                 };
                 // If this finds nothing during the sync at startup, it waits for the members' records and looks again.
                 if let Ok(versions) = self.finder.sync.look_up(announced).await {
-                    self.reach_holder(cache, &versions).await;
+                    self.reach_holder(&versions).await;
                 }
             }
             match self.finder.find_path(id, hash).await {
@@ -109,40 +98,25 @@ impl PathSource for PeerSource {
         })
     }
 
-    /// Finds a NAR with a holder that responds. When all other sources have missed (`LastResort`), it also queries the
-    /// peers. If no holder is known even then, a download may wait a few seconds for an announcement.
-    fn find_nar<'a>(&'a self, query: &'a NarQuery, scope: SearchScope) -> LookupFuture<'a> {
+    fn find_nar<'a>(&'a self, query: &'a NarQuery) -> LookupFuture<'a> {
         Box::pin(async move {
             let finder = &self.finder;
             let id = query.cache.settings.shared_as.ok_or(Miss::UNKNOWN)?;
-            let mut record = finder.find_nar(id, query.nar, query.path).await;
-            if scope == SearchScope::LastResort
-                && let Some(path) = query.path
-                && let Ok(found) = finder.find_path(id, path).await
-                && found.info.nar_hash == query.nar
-            {
-                record = Some(found);
-            }
+            let record = finder.find_nar(id, query.nar, query.path).await;
             let record = record.ok_or(Miss::UNKNOWN)?;
             if finder.context.network.is_dialing_on_demand() {
-                self.reach_holder(&query.cache, slice::from_ref(&record))
-                    .await;
+                self.reach_holder(slice::from_ref(&record)).await;
             }
             let holders = finder.all_holders(&query.nar);
-            let is_confirmed =
-                finder.context.best_reachability(&holders) == Reachability::Reachable;
-            if !is_confirmed && !holders.is_empty() {
-                return Err(self.outage(&query.cache, &record));
-            }
-            if !is_confirmed && scope == SearchScope::Likely {
+            if holders.is_empty() {
                 return Err(Miss::Absent(MissReason::Undelivered));
             }
-            Ok(RemotePath {
-                is_confirmed,
-                ..self
-                    .paths
-                    .announced_path(&query.cache, record, Origin::Peer)
-            })
+            if finder.context.best_reachability(&holders) != Reachability::Reachable {
+                return Err(self.outage(&query.cache, &record));
+            }
+            Ok(self
+                .paths
+                .announced_path(&query.cache, record, Origin::Peer))
         })
     }
 }

@@ -28,6 +28,7 @@ use crate::cluster::requests::nix_store_access::is_barred_from_stores;
 use crate::metrics::Origin;
 use crate::source::miss::Miss;
 use crate::source::public_caches::PublicCacheFinder;
+use crate::source::queue_positions::QueuePositions;
 use crate::source::race::choice::{HolderDistance, SpeedMeter};
 use crate::source::race::sides::RaceSources;
 use crate::source::upstream::UpstreamSource;
@@ -45,6 +46,7 @@ mod splice;
 /// Decides whether the members that have a requested path can race, and against which public cache or upstream.
 pub(crate) struct RaceSourceFinder {
     finder: Arc<PathFinder>,
+    queues: Arc<QueuePositions>,
     upstreams: Arc<UpstreamSource>,
     public_caches: PublicCacheFinder,
     meters: Mutex<HashMap<SpeedMeterKey, Arc<Mutex<SpeedMeter>>>>,
@@ -60,13 +62,18 @@ type ServedNarinfoKey = (u32, StorePathHash, NarHash);
 type SpeedMeterKey = (Option<Url>, HolderDistance);
 
 impl RaceSourceFinder {
-    pub(crate) fn new(finder: Arc<PathFinder>, upstreams: Arc<UpstreamSource>) -> Self {
+    pub(crate) fn new(
+        finder: Arc<PathFinder>,
+        queues: Arc<QueuePositions>,
+        upstreams: Arc<UpstreamSource>,
+    ) -> Self {
         let local = Arc::clone(&finder.context.local);
         Self {
             public_caches: PublicCacheFinder::new(local, Arc::clone(&upstreams)),
             meters: Mutex::default(),
             served: Mutex::new(expiring_map(SERVED_FOR, SERVED_MAX)),
             finder,
+            queues,
             upstreams,
         }
     }
@@ -127,6 +134,7 @@ impl RaceSourceFinder {
             .or_insert_with(|| Arc::new(Mutex::new(SpeedMeter::new(distance, Instant::now()))));
         Some(RaceSources {
             finder: Arc::clone(&self.finder),
+            queues: Arc::clone(&self.queues),
             members: Arc::clone(&path.nar),
             is_in_bucket: path.origin == Origin::S3,
             public_cache,

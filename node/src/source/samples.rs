@@ -19,7 +19,7 @@ use crate::download::remote::{NarTransfer, RemoteNar};
 use crate::download::spec::{DownloadKey, DownloadSpec, WithheldBytes};
 use crate::metrics::Origin;
 use crate::source::miss::Miss;
-use crate::source::{LookupFuture, NarQuery, PathSource, RemotePath, SearchScope};
+use crate::source::{LookupFuture, NarQuery, PathSource, RemotePath};
 
 impl PathSource for SubstitutionProbes {
     fn find_path<'a>(&'a self, cache: &'a Arc<Cache>, hash: StorePathHash) -> LookupFuture<'a> {
@@ -28,13 +28,12 @@ impl PathSource for SubstitutionProbes {
             Ok(RemotePath {
                 nar: Arc::new(SubstitutionTestNar(info.nar_hash, bytes)),
                 origin: Origin::Local,
-                is_confirmed: true,
                 info,
             })
         })
     }
 
-    fn find_nar<'a>(&'a self, query: &'a NarQuery, _: SearchScope) -> LookupFuture<'a> {
+    fn find_nar<'a>(&'a self, query: &'a NarQuery) -> LookupFuture<'a> {
         Box::pin(async move {
             query.check_nar(self.find_path(&query.cache, query.named_path()?).await?)
         })
@@ -52,7 +51,6 @@ impl RemoteNar for SubstitutionTestNar {
             file: None,
             keep_as: None,
             withheld: WithheldBytes::Everything,
-            timeout: Duration::from_secs(20),
             linger: Duration::ZERO,
         }
     }

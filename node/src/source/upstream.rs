@@ -37,7 +37,7 @@ use crate::source::upstream::narinfo::FoundNarinfo;
 use crate::source::upstream::permits::DownloadPermits;
 use crate::source::upstream::server::{UpstreamServer, fetch_priorities};
 use crate::source::upstream::transfer::{DelegationPolicy, UpstreamContext, UpstreamNar};
-use crate::source::{LookupFuture, NarQuery, PathSource, RemotePath, SearchScope};
+use crate::source::{LookupFuture, NarQuery, PathSource, RemotePath};
 use crate::sys::worker::{UNTIL_WOKEN, Worker};
 
 pub(crate) mod delegate;
@@ -66,15 +66,13 @@ impl PathSource for UpstreamSource {
         })
     }
 
-    /// The first round of a search (`Likely`) already covers all upstreams, so the second has nothing left to try.
-    fn find_nar<'a>(&'a self, query: &'a NarQuery, scope: SearchScope) -> LookupFuture<'a> {
+    fn find_nar<'a>(&'a self, query: &'a NarQuery) -> LookupFuture<'a> {
         Box::pin(async move {
-            match (scope, self.lookups.cached_nar(&query.cache, &query.nar)) {
-                (SearchScope::Likely, Some(narinfo)) => {
+            match self.lookups.cached_nar(&query.cache, &query.nar) {
+                Some(narinfo) => {
                     Ok(self.remote_path(&query.cache, narinfo, DelegationPolicy::Allowed))
                 }
-                (SearchScope::Likely, None) => self.path_with_nar(query).await,
-                (SearchScope::LastResort, _) => Err(Miss::UNKNOWN),
+                None => self.path_with_nar(query).await,
             }
         })
     }
@@ -231,7 +229,6 @@ impl UpstreamSource {
         None
     }
 
-    /// Wraps a narinfo as a lookup result. `is_confirmed` is set, since the narinfo says that the upstream has the NAR.
     fn remote_path(
         &self,
         cache: &Arc<Cache>,
@@ -242,7 +239,6 @@ impl UpstreamSource {
             info: narinfo.info.clone(),
             origin: Origin::Upstream,
             nar: Arc::new(UpstreamNar::new(&self.context, cache, narinfo, delegation)),
-            is_confirmed: true,
         }
     }
 

@@ -710,9 +710,12 @@ async fn a_path_recovers_from_transient_corruption() {
     let intact = remains.bucket.objects()[&object].clone();
     corrupt_object(&remains.bucket, &object, 200_000);
     let (rebuilt, _) = remains.rebuild().await;
-    assert!(fetch(&rebuilt.member, &announced).await.is_err());
     let shared = rebuilt.member.cluster().bucket().cloned().unwrap();
-    assert!(!shared.has(&announced.manifest));
+    until("it is indexed", || shared.has(&announced.manifest)).await;
+    tokio::select! {
+        outcome = fetch(&rebuilt.member, &announced) => panic!("the fetch has ended: {outcome:?}"),
+        () = until("the damage is noticed", || !shared.has(&announced.manifest)) => {}
+    }
     remains.bucket.insert_object(&object, intact);
     until("it is there again", || shared.has(&announced.manifest)).await;
     assert_eq!(shared.damaged_count(), 0);

@@ -152,8 +152,6 @@ pub enum FetchAction {
         /// The sections' indexes; never empty.
         sections: Vec<u32>,
     },
-    /// Look for more sources, because no usable source has a needed section. Sent at most once a second.
-    FindSources,
     /// Every chunk is stored. This is the last action.
     Done,
     /// The download failed. Received chunks remain valid. The last action.

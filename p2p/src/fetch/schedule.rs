@@ -142,7 +142,7 @@ impl FetchScheduler {
     /// would starve it: always if a client waits, and for a prefetch (`Ahead`) only while the limit is not yet reached.
     fn has_turn(&self, peer: &PeerSnapshot) -> bool {
         let may_begin = match self.urgency {
-            DownloadUrgency::Client => true,
+            DownloadUrgency::Client | DownloadUrgency::Replaceable => true,
             DownloadUrgency::Ahead => peer.goodput > 0 && peer.outstanding < peer.in_flight_max,
             DownloadUrgency::Copy => false,
         };

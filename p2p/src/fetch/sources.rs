@@ -33,8 +33,6 @@ pub(super) struct ChunkSource {
     pub(super) retry_at: Duration,
     /// When the source lost its requests. Until it is heard again, it is used only for sections that no other has.
     pub(super) stalled_at: Option<Duration>,
-    /// When the source became much slower than comparable sources.
-    pub(super) slow_since: Option<Duration>,
     /// When the source first replied "busy" after its last chunk.
     busy_since: Option<Duration>,
     errors: u32,
@@ -111,7 +109,6 @@ impl SourceTable {
             active_at: Duration::ZERO,
             retry_at: Duration::ZERO,
             stalled_at: None,
-            slow_since: None,
             busy_since: None,
             errors: 0,
             rank_key: placement::weight(self.nar.as_bytes(), &node),
@@ -165,10 +162,6 @@ impl SourceTable {
 
     pub(super) fn tier(&self, node: &NodeId) -> Option<SourceTier> {
         Some(self.map.get(node)?.tier)
-    }
-
-    pub(super) fn get_mut(&mut self, node: &NodeId) -> Option<&mut ChunkSource> {
-        self.map.get_mut(node)
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = (&NodeId, &ChunkSource)> {

@@ -46,29 +46,19 @@ impl FetchScheduler {
         };
         source.stalled_at.is_some_and(|at| {
             let link = peers.snapshot(now, node).link;
-            now >= at + SLOW_FOR && link.last_progress_at() > at
+            now >= at + STALL_PAUSE && link.last_progress_at() > at
         })
     }
 
-    /// The sources that have open requests and are silent, or have been far slower than comparable ones for a while.
+    /// The sources that have open requests and are silent.
     ///
     /// While another source delivers, a shorter silence suffices. Hedging would not be enough then: a download may
     /// request only `hedge_budget` bytes twice, which does not cover several sources that fall silent at once.
-    fn find_stalled_sources(&mut self, now: Duration, peers: &PeerTable) -> Vec<NodeId> {
+    fn find_stalled_sources(&self, now: Duration, peers: &PeerTable) -> Vec<NodeId> {
         let is_any_delivering = self.sources.iter().any(|(node, source)| {
             is_responsive(source, now) && peers.snapshot(now, node).goodput > 0
         });
-        let mut stalled = Vec::new();
-        for node in self.sources.nodes() {
-            let goodput = peers.snapshot(now, &node).goodput;
-            let median = self.median_goodput(now, &node, peers);
-            let source = self.sources.get_mut(&node);
-            let Some(source) = source.filter(|source| source.in_flight > 0) else {
-                continue;
-            };
-            let slow = goodput > 0 && median.is_some_and(|median| goodput < median / SLOW_FRACTION);
-            source.slow_since = slow.then(|| source.slow_since.unwrap_or(now));
-            let has_stayed_slow = source.slow_since.is_some_and(|at| now >= at + SLOW_FOR);
+        let has_stalled = |(node, source): &(&NodeId, &ChunkSource)| {
             let mut timeout = STALLED_AFTER;
             // The bucket keeps its time, because it gets requests only for sections that no peer can send instead.
             if is_any_delivering && source.tier != SourceTier::Origin {
@@ -76,13 +66,11 @@ impl FetchScheduler {
                 timeout = usual.clamp(STALLED_AFTER_MIN, STALLED_AFTER);
             }
             // A source that is known to be slow gets the time that its chunks take.
-            let timeout = chunk_time(goodput).clamp(timeout, STALLED_AFTER_MAX);
-            if has_stayed_slow || source.is_silent(now, timeout) {
-                source.slow_since = None;
-                stalled.push(node);
-            }
-        }
-        stalled
+            let goodput = peers.snapshot(now, node).goodput;
+            source.is_silent(now, chunk_time(goodput).clamp(timeout, STALLED_AFTER_MAX))
+        };
+        let stalled = self.sources.iter().filter(has_stalled);
+        stalled.map(|(node, _)| *node).collect()
     }
 
     /// Whether to cancel the requests at `node`. Requests on a peer's stream are never lost, so cancelling helps only
@@ -125,21 +113,6 @@ impl FetchScheduler {
             return silence >= needed.max(HEDGE_AFTER_MIN) || age >= STALLED_AFTER_MAX;
         }
         silence >= needed || age >= needed * OUTRUN_FACTOR
-    }
-
-    /// Median goodput of the other working sources of the same tier; `None` for fewer than two.
-    fn median_goodput(&self, now: Duration, node: &NodeId, peers: &PeerTable) -> Option<u64> {
-        let tier = self.sources.get(node)?.tier;
-        let is_comparable = |(other, source): &(&NodeId, &ChunkSource)| {
-            *other != node && source.tier == tier && source.in_flight > 0 && !source.is_stalled()
-        };
-        let comparable = self.sources.iter().filter(is_comparable);
-        let mut goodputs: Vec<u64> = comparable
-            .map(|(other, _)| peers.snapshot(now, other).goodput)
-            .filter(|goodput| *goodput > 0)
-            .collect();
-        goodputs.sort_unstable();
-        (goodputs.len() >= 2).then(|| goodputs[goodputs.len() / 2])
     }
 
     /// The late, unhedged requests that the reading client needs soon, or all of them once nothing is left to request.
@@ -231,10 +204,8 @@ fn chunk_time(goodput: u64) -> Duration {
 
 /// A request is outrun if another source would be this many times as fast. TCP never shares an uplink so unevenly.
 const OUTRUN_FACTOR: u32 = 8;
-/// A source is slow below the median goodput divided by this.
-const SLOW_FRACTION: u64 = 10;
-/// A source that is slow for so long counts as stalled.
-const SLOW_FOR: Duration = Duration::from_secs(2);
+/// A source that has stalled gets no new requests for this long, even if it is heard.
+const STALL_PAUSE: Duration = Duration::from_secs(2);
 /// After this many times the usual latency, a silent source has stalled, and a request at a sending one is late.
 const LATE_FACTOR: u32 = 4;
 /// The length of two maximal chunks. A source has not stalled until it is silent for the time that these take.

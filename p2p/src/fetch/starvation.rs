@@ -1,22 +1,20 @@
-//! Decides when a NAR download that receives no chunks looks for more sources, and when it fails. Sources announce
-//! *sections* (runs of chunks). The `needed` ones are those missing within the read-ahead of the reading client.
+//! Decides when a NAR download that receives no chunks fails. Sources announce *sections* (runs of chunks). The
+//! `needed` ones are those missing within the read-ahead of the reading client.
 
 use std::time::Duration;
 
-use super::{FetchAction, FetchError, FetchScheduler, NO_SOURCE_AFTER, WAIT_MAX};
+use super::{FetchError, FetchScheduler, NO_SOURCE_AFTER, WAIT_MAX};
 use crate::peer_stats::{DownloadUrgency, PeerTable};
 use crate::progress::RATE_SPAN;
 
 impl FetchScheduler {
-    /// Looks for more sources while the download is *starved*: it needs sections, but has no request in flight. Fails
-    /// if it makes no progress, or stays *sourceless* (no source has any needed section) for `NO_SOURCE_AFTER`.
+    /// Fails if the download makes no progress, or no source has any needed section for `NO_SOURCE_AFTER`.
     pub(super) fn check_starvation(
         &mut self,
         now: Duration,
         peers: &PeerTable,
     ) -> Option<FetchError> {
         if !self.requests.is_empty() {
-            self.starved_since = None;
             self.sourceless_since = None;
             return self.check_progress(now, peers);
         }
@@ -26,20 +24,12 @@ impl FetchScheduler {
         }
         if self.needed().next().is_none() {
             // All sections within the read-ahead are here, so the download waits for its client.
-            self.starved_since = None;
             self.sourceless_since = None;
             self.progressed_at = now;
             return None;
         }
         let is_offered = |section| self.sources.has_source_for(section);
-        let has_source = self.needed().any(is_offered);
-        let since = *self.starved_since.get_or_insert(now);
-        let may_search = self.searched_at.is_none_or(|at| now >= at + SEARCH_EVERY);
-        if may_search && (!has_source || now >= since + SEARCH_AFTER) {
-            self.searched_at = Some(now);
-            self.actions.push(FetchAction::FindSources);
-        }
-        if !has_source {
+        if !self.needed().any(is_offered) {
             let since = *self.sourceless_since.get_or_insert(now);
             return (now >= since + NO_SOURCE_AFTER).then_some(FetchError::NoSource);
         }
@@ -55,7 +45,7 @@ impl FetchScheduler {
     /// Fails after 30 s (`RATE_SPAN`) with neither a new chunk (`progressed_at`) nor a reason to wait (`deferred_at`),
     /// unless a useful source is still sending. If a client is waiting, 240 s (`WAIT_MAX`) without a chunk always fail.
     fn check_progress(&self, now: Duration, peers: &PeerTable) -> Option<FetchError> {
-        if self.urgency == DownloadUrgency::Client && now >= self.progressed_at + WAIT_MAX {
+        if self.urgency < DownloadUrgency::Ahead && now >= self.progressed_at + WAIT_MAX {
             return Some(FetchError::NoProgress);
         }
         let since = self.progressed_at.max(self.deferred_at);
@@ -71,8 +61,3 @@ impl FetchScheduler {
         (!is_useful_source_sending).then_some(FetchError::NoProgress)
     }
 }
-
-/// The shortest time between two searches for more sources.
-const SEARCH_EVERY: Duration = Duration::from_secs(1);
-/// A search also begins when the known sources have taken no request for so long.
-const SEARCH_AFTER: Duration = Duration::from_millis(500);

@@ -278,18 +278,19 @@ fn a_far_source_replaces_a_stalled_wired_one_although_a_wireless_one_is_nearer()
 }
 
 #[test]
-fn a_stalled_source_gets_no_work_until_it_is_heard_again() {
+fn a_stalled_source_is_avoided_until_it_is_heard_again() {
     let (mut fetch, mut peers) = fetch(200, u64::MAX);
     fetch.handle(at(0), source(1, SourceTier::Lan), &mut peers);
     fetch.handle(at(0), source(2, SourceTier::Site), &mut peers);
     let actions = fetch.handle(STALLED_AFTER, FetchEvent::Tick, &mut peers);
     assert_eq!(requested(&actions)[0].0, node(2));
-    assert!(requested(&fetch.handle(at(5000), FetchEvent::Tick, &mut peers)).is_empty());
+    fetch.handle(at(5000), FetchEvent::Tick, &mut peers);
+    assert!(fetch.stalled_sources().any(|stalled| stalled == node(1)));
     let mut link = LinkProgress::default();
-    link.record_reply_bytes(at(5050), 1);
+    link.record_reply_bytes(at(7050), 1);
     peers.observe_link(node(1), link);
-    let actions = fetch.handle(at(5100), FetchEvent::Tick, &mut peers);
-    assert_eq!(requested(&actions)[0].0, node(1));
+    fetch.handle(at(7100), FetchEvent::Tick, &mut peers);
+    assert!(fetch.stalled_sources().all(|stalled| stalled != node(1)));
 }
 
 #[test]
@@ -348,15 +349,12 @@ fn a_busy_source_is_retried_after_its_delay() {
 }
 
 #[test]
-fn without_sources_more_are_looked_for_and_then_it_fails() {
+fn a_download_without_sources_fails() {
     let (mut fetch, mut peers) = fetch(20, u64::MAX);
-    let mut searches = 0;
     for now in (0..10_000).step_by(100) {
         let actions = fetch.handle(at(now), FetchEvent::Tick, &mut peers);
-        searches += usize::from(actions.contains(&FetchAction::FindSources));
         if actions.contains(&FetchAction::Failed(FetchError::NoSource)) {
             assert_eq!(at(now), NO_SOURCE_AFTER);
-            assert!((3..=6).contains(&searches), "{searches}");
             return;
         }
     }
@@ -422,6 +420,7 @@ fn capacity_at_a_peer_goes_to_clients_then_to_fetching_ahead_then_to_copies() {
         [
             DownloadUrgency::Copy,
             DownloadUrgency::Ahead,
+            DownloadUrgency::Replaceable,
             DownloadUrgency::Client,
         ]
         .map(|urgency| {

@@ -28,4 +28,7 @@ pub(crate) struct HostDownload {
     pub(super) reader_wait: Duration,
     /// Peers that were sent a have query and keep sending updates.
     pub(crate) watched: BTreeSet<HostIndex>,
+    /// When its progress was last checked, and the bytes that had arrived by then.
+    pub(super) checked_at: Duration,
+    pub(super) arrived_at_check: u64,
 }

@@ -15,6 +15,7 @@ mod keeping;
 mod keyless;
 mod keys;
 mod names;
+mod outages;
 mod own_builds;
 mod partition;
 mod pins;

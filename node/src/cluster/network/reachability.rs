@@ -52,7 +52,7 @@ impl ClusterContext {
     /// gets a small request, and one that is out of reach is dialed anew. Callers repeat this while they wait.
     pub(crate) fn probe(&self, nodes: &[NodeId]) {
         let is_sending = |node: &NodeId| {
-            self.is_reachable(*node) && self.network.link(*node).silence() < PROBE_AFTER
+            self.is_reachable(*node) && self.network.link(*node).idle_time() < PROBE_AFTER
         };
         if nodes.iter().any(is_sending) {
             return;

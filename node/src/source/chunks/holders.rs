@@ -8,7 +8,6 @@ use std::sync::Arc;
 
 use attic_p2p::fetch::SourceTier;
 use attic_p2p::ids::NodeId;
-use attic_p2p::link::Reachability;
 use attic_p2p::placement::rank;
 use attic_store::{ChunkId, Lease, PathInfo, StorePath};
 use futures::future::BoxFuture;
@@ -44,10 +43,6 @@ pub(crate) trait HolderLookup: Send + Sync + 'static {
 
     /// Returns whether a holder or one of `delegates` is out of reach, but worth waiting for.
     fn is_any_awaited(&self, _nar: &AnnouncedNar, _delegates: &BTreeSet<NodeId>) -> bool {
-        false
-    }
-
-    fn is_given_up(&self, _node: NodeId) -> bool {
         false
     }
 
@@ -187,10 +182,6 @@ impl HolderLookup for ClusterHolders {
         let mut nodes = self.finder.all_holders(&nar.nar);
         nodes.extend(delegates);
         self.context.is_any_awaited(&nodes)
-    }
-
-    fn is_given_up(&self, node: NodeId) -> bool {
-        node != BUCKET && self.context.reachability(node) == Reachability::GivenUp
     }
 
     fn probe(&self, node: NodeId) {

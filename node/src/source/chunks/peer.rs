@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use attic_p2p::fetch::{FetchEvent, STALLED_AFTER, SourceTier, WAIT_MAX};
 use attic_p2p::ids::NodeId;
-use attic_p2p::link::PeerLink;
+use attic_p2p::link::{PeerLink, Reachability};
 use attic_p2p::progress::RATE_SPAN;
 use attic_p2p::wire::{SectionAvailability, SectionSet};
 use tokio::time::Instant;
@@ -182,6 +182,10 @@ impl TransferPeer {
             )
     }
 
+    pub(super) fn is_given_up(&self) -> bool {
+        self.link.reachability() == Reachability::GivenUp
+    }
+
     fn has_stalled(&self) -> bool {
         self.link.is_stalled(self.queried_at, STALLED_AFTER)
     }
@@ -189,7 +193,7 @@ impl TransferPeer {
     /// Returns whether Nix clients should keep waiting: the peer has chunks, and is sending bulk data for any download.
     pub(super) fn is_delivering(&self) -> bool {
         let is_sending = self.link.has_delivered_since(self.queried_at) && !self.has_stalled();
-        self.has_chunks() && (is_sending || self.tier == SourceTier::Origin)
+        self.has_chunks() && !self.has_lost_chunk && (is_sending || self.tier == SourceTier::Origin)
     }
 
     fn has_chunks(&self) -> bool {

@@ -45,8 +45,6 @@ pub(super) struct ChunkScheduler {
     /// The sections that are being fetched from outside the local network. The transfer takes this list and sends it to
     /// the peers on the local network, so that they wait for this node and do not fetch the same sections.
     pub(super) intent: Option<Vec<u32>>,
-    /// Whether the state machine has asked the transfer to search for more peers.
-    pub(super) needs_sources: bool,
     /// A pass-through's reader is past the chunks before this index, so they are marked as stored and not requested.
     skipped_until: u32,
     pub(super) outcome: Option<Result<(), FetchError>>,
@@ -86,7 +84,6 @@ impl ChunkScheduler {
             arrivals: VecDeque::new(),
             gained: Vec::new(),
             intent: None,
-            needs_sources: false,
             skipped_until: 0,
             outcome: None,
         }
@@ -255,8 +252,8 @@ impl ChunkScheduler {
                     base: base.and_then(|base| base.regions_for(&node, &ranges)),
                     ranges,
                     priority: match self.fetch.urgency() {
-                        DownloadUrgency::Client | DownloadUrgency::Ahead => RequestPriority::Client,
                         DownloadUrgency::Copy => RequestPriority::Background,
+                        _ => RequestPriority::Client,
                     },
                     deadline,
                 };
@@ -286,7 +283,6 @@ impl ChunkScheduler {
             },
             FetchAction::SectionComplete { section } => self.gained.push(section),
             FetchAction::Intent { sections } => self.intent = Some(sections),
-            FetchAction::FindSources => self.needs_sources = true,
             FetchAction::Done => self.outcome = Some(Ok(())),
             FetchAction::Failed(error) => self.outcome = Some(Err(error)),
         }

@@ -62,7 +62,6 @@ impl NarTransfer for ChunkTransfer {
             download_changed: download.changes(),
             peers: BTreeMap::new(),
             downloaders: BTreeSet::new(),
-            stream_broke_at: BTreeMap::new(),
             has_searched: false,
             nearest: None,
             has_wired_holder: false,
@@ -94,8 +93,6 @@ struct RunningChunkTransfer {
     peers: BTreeMap<NodeId, TransferPeer>,
     /// The peers that download the same NAR, or did.
     downloaders: BTreeSet<NodeId>,
-    /// The holders whose stream broke and that have not replied since, each with the time of the break.
-    stream_broke_at: BTreeMap<NodeId, Instant>,
     has_searched: bool,
     /// The tier of the nearest holder that has neither denied having chunks nor stalled. `find_peers` updates it.
     nearest: Option<SourceTier>,
@@ -163,7 +160,7 @@ impl RunningChunkTransfer {
                 }
                 self.request_manifest(&mut requests);
             }
-            if self.has_searched && self.is_resuming() {
+            if self.has_searched && self.is_holder_awaited() {
                 requests.defer();
             }
             if requests.has_failed() {
@@ -341,9 +338,6 @@ impl RunningChunkTransfer {
                 return outcome.map_err(DownloadError::unavailable);
             }
             self.check_arrivals(scheduler);
-            if std::mem::take(&mut scheduler.needs_sources) {
-                search_at = Instant::now();
-            }
             let wake = Instant::now() + scheduler.until_tick();
             let context = Arc::clone(&self.context);
             let is_idle = scheduler.is_idle() && self.verification.is_empty();
@@ -366,12 +360,13 @@ impl RunningChunkTransfer {
                 () = context.capacity_freed.notified(), if is_idle => scheduler.on_capacity_freed(),
                 () = sleep_until(search_at) => {
                     self.check_silent_peers(scheduler);
-                    self.find_peers();
                     // While peers are only busy or reconnecting, neither the clients nor the scheduler should give up.
                     self.download.set_queued(self.peers.values().any(TransferPeer::is_delivering));
-                    if self.is_resuming() || self.peers.values().any(TransferPeer::is_awaited) {
+                    if self.is_holder_awaited() || self.peers.values().any(TransferPeer::is_awaited) {
                         scheduler.step(FetchEvent::Resuming);
                     }
+                    // This comes last, or a holder that drops each new query would always count as about to reply.
+                    self.find_peers();
                     self.find_base(scheduler).await;
                     search_at = Instant::now() + SEARCH_EVERY;
                 }
@@ -411,29 +406,17 @@ impl RunningChunkTransfer {
 
     /// Probes the peers that have stalled, so that they get work again once they respond, and drops the given-up ones.
     fn check_silent_peers(&mut self, scheduler: &mut ChunkScheduler) {
-        let holders = &self.context.holders;
         for node in scheduler.fetch.stalled_sources() {
-            holders.probe(node);
+            self.context.holders.probe(node);
         }
-        self.peers.retain(|&node, _| {
-            let is_given_up = holders.is_given_up(node);
-            if is_given_up {
-                scheduler.step(FetchEvent::SourceGone { node });
-            }
-            !is_given_up
-        });
+        for (node, _) in self.peers.extract_if(.., |_, peer| peer.is_given_up()) {
+            scheduler.step(FetchEvent::SourceGone { node });
+        }
     }
 
-    /// Returns whether a holder is out of reach but awaited, or is connected and has just lost its stream.
-    fn is_resuming(&self) -> bool {
-        let has_lost_stream = self.stream_broke_at.iter().any(|(node, at)| {
-            at.elapsed() < RESUME_MAX && self.context.exchange.speed(node).is_some()
-        });
-        has_lost_stream
-            || self
-                .context
-                .holders
-                .is_any_awaited(&self.nar, &self.delegates)
+    fn is_holder_awaited(&self) -> bool {
+        let holders = &self.context.holders;
+        holders.is_any_awaited(&self.nar, &self.delegates)
     }
 
     fn are_holders_far(&self) -> bool {
@@ -526,12 +509,6 @@ impl RunningChunkTransfer {
             return;
         };
         peer.has_replied = true;
-        if peer.is_holder && matches!(response.body, ReplyData::Gone) {
-            let entry = self.stream_broke_at.entry(node);
-            entry.or_insert_with(Instant::now);
-        } else {
-            self.stream_broke_at.remove(&node);
-        }
         let event = match (response.body, &mut peer.have) {
             // The scheduler would mistake a repeated reply for progress.
             (ReplyData::Have(have), Some(known)) if have == *known => return,
@@ -581,8 +558,6 @@ fn insert_all(set: &mut SectionSet, sections: impl IntoIterator<Item = u32>) {
 const BATCH_MAX: usize = 32;
 /// Limits the replies that are queued for a transfer. Links wait when the queue is full.
 const INBOX_MAX: usize = 256;
-/// How long a broken stream may take to resume. This is longer than the network takes to look for another relay.
-const RESUME_MAX: Duration = Duration::from_secs(10);
 const RETRY_AFTER_FAILURE: Duration = Duration::from_millis(500);
 /// The search for sources, which also retries failed links, runs at least this often.
 const SEARCH_EVERY: Duration = Duration::from_millis(500);

@@ -22,7 +22,6 @@ use crate::cluster::network::nix_store_query::{NixStoreQuery, NixStoreReply};
 use crate::exchange::{BanCause, ChunkExchange};
 use crate::nix_store::archive::PIECE_LEN;
 use crate::source::nix_stores::progress::PieceProgress;
-use crate::source::nix_stores::retry::{self, RequestPostponed};
 use crate::source::nix_stores::window::{PIECES_MAX, PiecePermit, PieceWindow, QueuedPiece};
 use crate::sys::task::spawn;
 
@@ -152,14 +151,14 @@ impl MemberStoreLink {
         self: &Arc<Self>,
         query: &NixStoreQuery,
         wait_max: Duration,
-    ) -> Result<Option<NixStoreReply>, RequestPostponed> {
-        let request = || async {
-            match self.send(query.clone()).await {
-                Some(NixStoreReply::RetryLater) => Err(RequestPostponed),
-                reply => Ok(reply),
+    ) -> Option<NixStoreReply> {
+        let started_at = Instant::now();
+        loop {
+            let reply = self.send(query.clone()).await;
+            if reply != Some(NixStoreReply::RetryLater) || started_at.elapsed() >= wait_max {
+                return reply;
             }
-        };
-        retry::repeat_while_postponed(|waited| waited < wait_max, request).await
+        }
     }
 
     /// Requests a piece, and measures the link by it. A dropped future keeps the permit taken until the reply is in.

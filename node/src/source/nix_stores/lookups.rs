@@ -5,6 +5,7 @@
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use attic_p2p::ids::CacheId;
@@ -20,7 +21,6 @@ use crate::cluster::network::nix_store_query::{
 };
 use crate::cluster::network::query::HASHES_MAX;
 use crate::source::nix_stores::link::MemberStoreLink;
-use crate::source::nix_stores::retry::RequestPostponed;
 use crate::sys::expiring_map::{ExpiringMap, MapLimits};
 use crate::sys::task::spawn;
 
@@ -30,8 +30,8 @@ pub(super) struct NarinfoBatcher {
     queue: Mutex<LookupQueue>,
     requests: Arc<Semaphore>,
     narinfos: Mutex<ExpiringMap<PathKey, Arc<PathInfo>>>,
-    /// When the member last kept replying "retry later" for all of [`READ_TIME_MAX`]. It is then skipped for a while.
-    unreadable_at: Mutex<Option<Instant>>,
+    /// Whether the member has been replying "retry later" to a query for over [`READ_TIME_MAX`]. Lookups then skip it.
+    is_unreadable: AtomicBool,
 }
 
 #[derive(Default)]
@@ -57,7 +57,7 @@ impl NarinfoBatcher {
             queue: Mutex::default(),
             requests: Arc::new(Semaphore::new(REQUESTS_MAX)),
             narinfos: Mutex::new(ExpiringMap::new(NARINFO_BOUNDS)),
-            unreadable_at: Mutex::default(),
+            is_unreadable: AtomicBool::new(false),
         })
     }
 
@@ -150,19 +150,29 @@ impl NarinfoBatcher {
         }
     }
 
-    async fn request_paths(&self, cache: CacheId, batch: &[QueuedLookup]) -> Option<Vec<PathInfo>> {
+    async fn request_paths(
+        self: &Arc<Self>,
+        cache: CacheId,
+        batch: &[QueuedLookup],
+    ) -> Option<Vec<PathInfo>> {
         let mut hashes: Vec<StorePathHash> = batch.iter().map(|lookup| lookup.key.1).collect();
         hashes.sort_unstable();
         hashes.dedup();
         let query = NixStoreQuery::Paths { cache, hashes };
         match self.link.send_until_ready(&query, READ_TIME_MAX).await {
-            Ok(Some(NixStoreReply::Bytes(frame))) => decode_paths(&frame),
-            Ok(_) => None,
-            Err(RequestPostponed) => {
-                tracing::warn!(peer = %self.link.node, "a member cannot read its Nix store in time: it is skipped for five minutes");
-                *self.unreadable_at.lock() = Some(Instant::now());
+            Some(NixStoreReply::Bytes(frame)) => decode_paths(&frame),
+            Some(NixStoreReply::RetryLater)
+                if !self.is_unreadable.swap(true, Ordering::Relaxed) =>
+            {
+                tracing::warn!(peer = %self.link.node, "a member cannot read its Nix store in time: it is skipped until it can");
+                let batcher = Arc::clone(self);
+                spawn(async move {
+                    batcher.link.send_until_ready(&query, Duration::MAX).await;
+                    batcher.is_unreadable.store(false, Ordering::Relaxed);
+                });
                 None
             }
+            Some(_) | None => None,
         }
     }
 
@@ -187,8 +197,7 @@ impl NarinfoBatcher {
     }
 
     fn is_unreadable(&self) -> bool {
-        let unreadable_at = *self.unreadable_at.lock();
-        unreadable_at.is_some_and(|at| at.elapsed() < UNREADABLE_FOR)
+        self.is_unreadable.load(Ordering::Relaxed)
     }
 }
 
@@ -203,6 +212,5 @@ const LONG_ROUND_TRIP: Duration = Duration::from_millis(20);
 /// Over a short round trip, lookups gather for the next batch until the last reply is in, but at most this long.
 const GATHER_MAX: Duration = Duration::from_millis(100);
 const READ_TIME_MAX: Duration = Duration::from_secs(17);
-const UNREADABLE_FOR: Duration = Duration::from_secs(300);
 /// This is well below the five minutes after which Nix gives a request up.
 const WAIT_MAX: Duration = Duration::from_secs(120);

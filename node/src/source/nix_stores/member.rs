@@ -159,6 +159,11 @@ impl MemberStore {
         Some(filter.into())
     }
 
+    pub(super) fn is_first_offer_pending(&self) -> bool {
+        let state = self.state.lock();
+        state.is_refreshing && state.refreshed_at.is_none()
+    }
+
     pub(super) fn has_offer(&self) -> bool {
         !self.link.is_banned() && self.filter_bytes() > 0
     }

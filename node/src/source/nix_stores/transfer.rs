@@ -39,7 +39,6 @@ use crate::source::deltas::DeltaDecoder;
 use crate::source::nix_stores::bases::DeltaBaseFinder;
 use crate::source::nix_stores::member::MemberStore;
 use crate::source::nix_stores::progress::PieceProgress;
-use crate::source::nix_stores::retry::{self, RequestPostponed};
 use crate::source::nix_stores::unhashed::UnverifiedPieceSenders;
 use crate::source::nix_stores::window::{DownloadPriority, PiecePermit, QueuedPiece};
 use crate::sys::task::{blocking, joined, spawn};
@@ -92,7 +91,7 @@ impl PieceTransfer {
         };
         let shared = Arc::clone(download);
         let fetcher = Arc::new(PieceFetcher {
-            priority: DownloadPriority::new(move || shared.urgency() == DownloadUrgency::Client),
+            priority: DownloadPriority::new(move || shared.urgency() < DownloadUrgency::Ahead),
             bases: is_first.then(|| Arc::clone(&self.bases)),
             decoder: OnceCell::new(),
             unhashed: UnverifiedPieceSenders::new(
@@ -189,17 +188,7 @@ struct PieceFetcher {
     members_used_max: usize,
 }
 
-type FetchedPiece = Result<(Arc<MemberStore>, Block), DownloadError>;
-
 impl PieceFetcher {
-    async fn fetch(self: Arc<Self>, number: u64) -> FetchedPiece {
-        let needed_since = Instant::now();
-        let may_wait = |waited| waited < STALL_MAX || self.is_delivering();
-        let request = || self.request_with_hedging(number, needed_since);
-        let piece = retry::repeat_while_postponed(may_wait, request).await;
-        piece.map_err(|RequestPostponed| DownloadError::unavailable("the members stay busy"))?
-    }
-
     /// Looks for a base, once, as soon as a link is slow. Every piece calls this, since a link may prove slow later.
     async fn seek_base(&self) {
         if self.decoder.initialized() {
@@ -228,12 +217,12 @@ impl PieceFetcher {
     }
 
     /// Requests a piece, from one more member whenever it is late. A lost request is repeated, and a member that sends
-    /// no valid piece leaves this run. Returns `RequestPostponed` if a member is busy and no other request is open.
-    async fn request_with_hedging(
-        &self,
+    /// no valid piece leaves this run.
+    async fn fetch(
+        self: Arc<Self>,
         number: u64,
-        needed_since: Instant,
-    ) -> Result<FetchedPiece, RequestPostponed> {
+    ) -> Result<(Arc<MemberStore>, Block), DownloadError> {
+        let needed_since = Instant::now();
         let range = piece_range(number, self.info.nar_size);
         let len = range.end - range.start;
         let piece = QueuedPiece {
@@ -255,8 +244,8 @@ impl PieceFetcher {
                     requested_from.retain(|other| *other != node);
                     if reply == Some(NixStoreReply::RetryLater) {
                         self.put_last(node);
-                        if replies.is_empty() {
-                            return Err(RequestPostponed);
+                        if replies.is_empty() && needed_since.elapsed() >= STALL_MAX && !self.is_delivering() {
+                            return Err(DownloadError::unavailable("the members stay busy"));
                         }
                     } else if reply.is_none() && peer.link.reachability() == Reachability::Awaited {
                         retries = 0;
@@ -266,15 +255,15 @@ impl PieceFetcher {
                     } else if let (Some(region), Some(NixStoreReply::Delta(delta))) = (region, &reply) {
                         // After a delta that does not decode, the piece is requested again without the base.
                         if let Some(block) = self.decode(region, delta.clone(), len).await {
-                            return Ok(block.map(|block| (peer, block)));
+                            return block.map(|block| (peer, block));
                         }
                     } else if let Some(block) = self.unpack(reply, len).await {
-                        return Ok(block.map(|block| (peer, block)));
+                        return block.map(|block| (peer, block));
                     } else {
                         self.members.lock().retain(|source| source.link.node != node);
                     }
                 }
-                else => return Ok(Err(DownloadError::unavailable("no member's Nix store has it"))),
+                else => return Err(DownloadError::unavailable("no member's Nix store has it")),
             }
         }
     }

@@ -103,9 +103,7 @@ impl UnverifiedPieceSenders {
     fn confirm_intact(&self, member: &MemberStore) -> impl Future<Output = bool> + use<> {
         let link = Arc::clone(&member.link);
         let query = self.query.clone();
-        async move {
-            link.send_until_ready(&query, WITHHOLD_MAX).await == Ok(Some(NixStoreReply::Intact))
-        }
+        async move { link.send_until_ready(&query, WITHHOLD_MAX).await == Some(NixStoreReply::Intact) }
     }
 }
 

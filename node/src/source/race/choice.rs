@@ -116,8 +116,6 @@ pub(super) struct SpeedMeter {
     queue_len: u32,
     /// The number of nodes in the queue that began before this one.
     nodes_ahead: u32,
-    /// The time at which the queue position is to be queried next, or `None` while a query is running.
-    queue_query_at: Option<Instant>,
     /// The end of the time that is already counted. Samples overlap, and each moment must count once.
     counted_until: Instant,
     sampled_at: Instant,
@@ -143,7 +141,6 @@ impl SpeedMeter {
             is_warm: false,
             queue_len: 1,
             nodes_ahead: 0,
-            queue_query_at: Some(now),
             counted_until: now,
             sampled_at: now,
         }
@@ -188,20 +185,14 @@ impl SpeedMeter {
         }
     }
 
-    /// Returns whether to query the members for the queue position now, which joins it. `set_queue_position` follows.
-    pub(super) fn begin_queue_query(&mut self) -> bool {
+    /// Returns whether this node belongs in the queue, which is while it fetches from near members.
+    pub(super) fn needs_queue_position(&self) -> bool {
         let uses_members =
             self.ranking.leader == RaceSide::Members || self.ranking.is_in_speed_test;
-        let is_due = self.queue_query_at.is_some_and(|at| at <= self.sampled_at);
-        let begins = self.distance == HolderDistance::Near && uses_members && is_due;
-        if begins {
-            self.queue_query_at = None;
-        }
-        begins
+        self.distance == HolderDistance::Near && uses_members
     }
 
     pub(super) fn set_queue_position(&mut self, position: SpeedTestPosition) {
-        self.queue_query_at = Some(self.sampled_at + QUEUE_QUERY_EVERY);
         self.queue_len = position.others.saturating_add(1).min(QUEUE_LEN_MAX);
         self.nodes_ahead = position.ahead.min(self.queue_len - 1);
         // A busy member may reply only after the speed test has begun.
@@ -363,8 +354,6 @@ const WINDOW_MAX: Duration = Duration::from_secs(5);
 /// While the leader keeps its pace, speed tests are at most this many times their own length apart.
 const SPEED_TESTS_APART: u32 = 30;
 const TEST_INTERVAL_MIN: Duration = Duration::from_secs(3);
-/// The first speed test needs a queue position that is younger than [`FIRST_TEST_DELAY`].
-const QUEUE_QUERY_EVERY: Duration = Duration::from_millis(200);
 /// A node waits this long for each node that is ahead in the queue. A speed test takes about a tenth of this.
 const TURN: Duration = Duration::from_secs(5);
 /// Limits what a member gains by reporting a wrong queue length.

@@ -137,6 +137,10 @@ impl RaceTask {
                     self.stop(side);
                 }
             }
+            if let Some(members) = &self.state.borrow().side_downloads[RaceSide::Members] {
+                let is_replaceable = !inputs.is_absent[RaceSide::PublicCache];
+                members.handle.set_replaceable(is_replaceable);
+            }
             let running = fetches.0.each_mut();
             let [members, public_cache] = running.map(|fetch| OptionFuture::from(fetch.as_mut()));
             let ended = tokio::select! {

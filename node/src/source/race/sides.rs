@@ -8,26 +8,25 @@ use std::time::{Duration, Instant};
 
 use attic_p2p::link::Reachability;
 use attic_store::{NarHash, StorePathHash};
-use futures::StreamExt;
 use parking_lot::Mutex;
 
 use crate::caches::Cache;
-use crate::cluster::network::request::JoinSpeedTestQueue;
 use crate::cluster::requests::finder::PathFinder;
 use crate::download::remote::RemoteNar;
 use crate::exchange::speed_test_queue::SpeedTestPosition;
 use crate::source::RemotePath;
 use crate::source::miss::Miss;
+use crate::source::queue_positions::QueuePositions;
 use crate::source::race::choice::{
     ChoiceInputs, ProgressSample, RaceSide, SpeedMeter, should_fetch,
 };
 use crate::source::upstream::UpstreamSource;
 use crate::source::upstream::transfer::DelegationPolicy;
-use crate::sys::task::spawn;
 
 /// Describes both sides of a race, with the speed meter that compares them. The `RaceSourceFinder` creates it.
 pub(crate) struct RaceSources {
     pub(super) finder: Arc<PathFinder>,
+    pub(super) queues: Arc<QueuePositions>,
     pub(super) members: Arc<dyn RemoteNar>,
     /// Whether the members' side reads the bucket, and so depends on no particular holder.
     pub(super) is_in_bucket: bool,
@@ -77,36 +76,27 @@ impl RaceSources {
             return;
         }
         let mut meter = self.meter.lock();
-        update_meter(&mut meter, |meter| meter.add(sample));
-        if meter.begin_queue_query() {
-            // This task may outlive the race, up to the deadline of its request.
-            spawn(self.query_queue_position());
+        let was_in_speed_test = meter.ranking(sample.until).is_in_speed_test;
+        meter.add(sample);
+        if meter.needs_queue_position() {
+            meter.set_queue_position(self.queue_position());
+        }
+        let ranking = meter.ranking(sample.until);
+        if ranking.is_in_speed_test != was_in_speed_test {
+            tracing::debug!(standing = ?ranking, "a speed test begins or ends");
         }
     }
 
-    /// Joins the queues of the nearest holders, and tells the meter this node's position in the first queue that is
-    /// reported to have other nodes. If none has, this node need not wait for a turn.
-    fn query_queue_position(&self) -> impl Future<Output = ()> + use<> {
-        let finder = Arc::clone(&self.finder);
-        let members = Arc::clone(&self.members);
-        let meter = Arc::clone(&self.meter);
-        async move {
-            let mut holders = finder.context.source_tiers(&members.members());
-            holders.retain(|(_, tier)| tier.is_local());
-            holders.sort_by_key(|(_, tier)| *tier);
-            holders.truncate(HOLDERS_QUERIED_MAX);
-            let queried: Vec<_> = holders.iter().map(|(node, _)| *node).collect();
-            let mut replies = finder.context.call_each(&queried, JoinSpeedTestQueue);
-            let mut position = SpeedTestPosition::default();
-            while position.others == 0
-                && let Some((_, reply)) = replies.next().await
-            {
-                position = reply.unwrap_or_default();
-            }
-            update_meter(&mut meter.lock(), |meter| {
-                meter.set_queue_position(position)
-            });
-        }
+    /// Returns this node's position in the longest queue of the nearest holders.
+    fn queue_position(&self) -> SpeedTestPosition {
+        let mut holders = self.finder.context.source_tiers(&self.members.members());
+        holders.retain(|(_, tier)| tier.is_local());
+        holders.sort_by_key(|(_, tier)| *tier);
+        holders.truncate(HOLDERS_QUERIED_MAX);
+        let positions = holders.iter().filter_map(|(node, _)| self.queues.at(*node));
+        positions
+            .max_by_key(|position| position.others)
+            .unwrap_or_default()
     }
 
     /// Looks up this version of the path at the public cache. This is cancel safe.
@@ -114,16 +104,6 @@ impl RaceSources {
         self.public_cache
             .find_version(&self.cache, self.path, &self.nar, self.delegation)
             .await
-    }
-}
-
-fn update_meter(meter: &mut SpeedMeter, change: impl FnOnce(&mut SpeedMeter)) {
-    let now = Instant::now();
-    let was_in_speed_test = meter.ranking(now).is_in_speed_test;
-    change(meter);
-    let ranking = meter.ranking(now);
-    if ranking.is_in_speed_test != was_in_speed_test {
-        tracing::debug!(standing = ?ranking, "a speed test begins or ends");
     }
 }
 

@@ -137,7 +137,6 @@ impl RemoteNar for UpstreamNar {
                 ..=VERIFIED_FIRST_MAX => WithheldBytes::Everything,
                 _ => WithheldBytes::NarEnd,
             },
-            timeout: FIRST_BYTES_MAX,
             linger: LINGER,
         };
         if !self.context.keeps_nars {
@@ -357,9 +356,6 @@ const VERIFIED_FIRST_MAX: u64 = 1 << 20;
 /// The members can always replace a public cache's NAR, so more of it is worth withholding.
 const PUBLIC_VERIFIED_FIRST_MAX: u64 = 8 << 20;
 const WRONG_NARS_MAX: u32 = 3;
-/// This is long because the requested range may be at the end of the NAR. A stalled upstream times out much earlier,
-/// and Nix gives up after five minutes.
-const FIRST_BYTES_MAX: Duration = Duration::from_secs(240);
 /// A download goes on for this long without a client, so that the client can reconnect.
 const LINGER: Duration = Duration::from_secs(10);
 const STALLED_MAX: Duration = Duration::from_secs(2);

@@ -4,6 +4,7 @@ use attic_store::StorePathHash;
 use attic_store::bucket::memory::{InjectedFault, MemoryBucket};
 use http_body_util::BodyExt;
 use hyper::StatusCode;
+use serde_json::json;
 
 use crate::cluster::network::query::{BucketServeRequest, PeerQuery};
 use crate::exchange::announced::AnnouncedNar;
@@ -76,6 +77,27 @@ async fn a_member_without_a_bucket_serves_a_path_that_the_keeper_does_not_store(
             .unwrap()
             .is_none()
     );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_ci_job_indexes_the_bucket_only_when_no_member_serves_it() {
+    let (keeper, path, nar) = only_in_bucket().await;
+    let job = TestKeeper::start(keeper.bucket.new_shared_client()).await;
+    let terms = json!({
+        "role": "member", "read": ["*"], "write": [], "expires_seconds": 600, "uses": 1,
+    });
+    let invite = keeper.member.post("/cluster/invites", terms).await;
+    let join = json!({ "ticket": invite["ticket"], "temporary": true });
+    job.member.post("/cluster/join", join).await;
+    job.member.until_known(keeper.cache(), &path).await;
+    until_reader_is_known(&job.member, &keeper).await;
+    let bucket = job.member.cluster().bucket().cloned().unwrap();
+
+    assert_eq!(job.member.get_narinfo(path).await.status(), StatusCode::OK);
+    assert!(!bucket.is_indexed());
+    keeper.member.stop().await;
+    assert_eq!(job.member.get_narinfo(path).await.status(), StatusCode::OK);
+    assert!(bucket.has(&nar.manifest));
 }
 
 #[tokio::test(flavor = "multi_thread")]

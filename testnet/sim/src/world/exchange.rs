@@ -86,6 +86,8 @@ impl SimulatedWorld {
             reader_since: now,
             reader_wait: Duration::ZERO,
             watched: BTreeSet::new(),
+            checked_at: now,
+            arrived_at_check: 0,
         };
         host.downloads.insert(nar, download);
         self.announce(at, nar, true);
@@ -359,7 +361,6 @@ impl SimulatedWorld {
             }
             // No simulated member counts as far.
             fetch::FetchAction::Intent { .. } => {}
-            fetch::FetchAction::FindSources => self.find_sources(at, nar),
             fetch::FetchAction::Done => self.finish_download(at, nar, true),
             fetch::FetchAction::Failed(_) => self.finish_download(at, nar, false),
         }
@@ -418,6 +419,13 @@ impl SimulatedWorld {
             && download.wake == Some(now)
         {
             download.wake = None;
+            if now >= download.checked_at + SEARCH_EVERY {
+                download.checked_at = now;
+                let arrived = download.fetch.stats().arrived;
+                if std::mem::replace(&mut download.arrived_at_check, arrived) == arrived {
+                    self.find_sources(at, nar);
+                }
+            }
             self.drive_fetch(at, nar, fetch::FetchEvent::Tick);
         }
     }
@@ -470,3 +478,6 @@ const REQUEST_BITS: u32 = 18;
 pub(crate) const HAVE: u32 = (1 << REQUEST_BITS) - 1;
 /// Delay before a client retries a failed download.
 const RETRY_AFTER: Duration = Duration::from_secs(2);
+
+/// A download that has received nothing for this long looks for more sources.
+const SEARCH_EVERY: Duration = Duration::from_millis(500);

@@ -11,6 +11,28 @@ use testnet::sharing::SharingCluster;
 use super::{LONG_DEADLINE, damage, noise};
 
 #[test]
+fn a_wired_nix_store_delivers_instead_of_a_cache_on_wifi() {
+    let mut sharing = SharingCluster::new(&[LONG_DEADLINE; 3]);
+    sharing.nodes.make_wireless(0);
+    sharing.nodes.wait_connected(&[0, 1, 2]);
+    let path = sharing.install(&[1], "tool-1.0", &noise(4 << 20));
+    let laptop = &sharing.nodes[2];
+    sharing.await_offer(2, 1, &path);
+    let root = sharing.stores[1].physical_path("/");
+    sharing.nodes[0].run_ok(&["push", "main", &path, "--store", root.to_str().unwrap()]);
+    until("the cache's copy to be offered", || {
+        laptop.nar_target(&path).contains(".nar.zst")
+    });
+
+    sharing.stores[2].realise(&[&path]).succeeds();
+    let received = |node: usize| {
+        let peer = sharing.nodes.peer(2, &sharing.nodes[node].id());
+        peer.unwrap().received_bytes
+    };
+    assert!(received(1) > 4 * received(0), "{}", sharing.nodes.table());
+}
+
+#[test]
 fn a_url_serves_ranges_outlasts_a_restart_and_takes_no_disk() {
     let mut sharing = SharingCluster::new(&[LONG_DEADLINE, LONG_DEADLINE]);
     let path = sharing.install(&[0], "tool-1.0", &noise(2 << 20));

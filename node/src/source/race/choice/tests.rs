@@ -117,7 +117,7 @@ impl SimulatedDownload {
             };
             self.now = sample.until;
             self.meter.add(&sample);
-            if self.meter.begin_queue_query() {
+            if self.meter.needs_queue_position() {
                 self.meter.set_queue_position(SpeedTestPosition {
                     others: self.others,
                     ahead: self.ahead,
@@ -195,21 +195,13 @@ fn queued_nodes_try_the_public_cache_in_turn() {
 }
 
 #[test]
-fn one_queue_query_runs_at_a_time_and_only_while_near_members_deliver() {
-    assert!(!SimulatedDownload::new(Far).meter.begin_queue_query());
+fn a_node_is_in_the_queue_only_while_near_members_deliver() {
+    assert!(!SimulatedDownload::new(Far).meter.needs_queue_position());
     let mut gone = SimulatedDownload::new(Near);
     gone.run(2, [1, 50]);
     gone.others = 9;
-    gone.run(2, [1, 50]);
+    gone.run(1, [1, 50]);
     assert_eq!(gone.meter.queue_len, 1);
-
-    let mut fetch = SimulatedDownload {
-        others: 9,
-        ..SimulatedDownload::new(Near)
-    };
-    assert!(fetch.meter.begin_queue_query());
-    fetch.run(10, [1, 1]);
-    assert_eq!(fetch.meter.queue_len, 1);
 }
 
 #[test]
