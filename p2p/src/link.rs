@@ -211,6 +211,12 @@ impl PeerLink {
         }
     }
 
+    /// Whether a connection has opened a moment ago. That breaks the requests on the one that it replaces.
+    pub fn has_just_connected(&self) -> bool {
+        let connected_at = self.peer().connected_at;
+        connected_at.is_some_and(|at| self.links.now() < at + UNREACHABLE_AFTER)
+    }
+
     /// Whether the caller should find out now if the peer is there. This is true once per [`PROBE_INTERVAL`].
     pub fn try_begin_probe(&self) -> bool {
         self.peer().try_begin_probe(self.links.now())

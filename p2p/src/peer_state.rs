@@ -17,6 +17,7 @@ pub(crate) struct PeerHealth {
     open_requests: usize,
     /// Since when a reply is owed. A request that times out leaves this set until the peer next replies.
     pub(crate) awaiting_since: Option<Duration>,
+    pub(crate) connected_at: Option<Duration>,
     probed_at: Option<Duration>,
     /// The number of consecutive queries for paths with a late reply or none, and the time of the last.
     late_lookups: Option<(u8, Duration)>,
@@ -38,6 +39,7 @@ enum ConnectionState {
 impl PeerHealth {
     pub(crate) fn record_connected(&mut self, now: Duration) {
         self.connection = ConnectionState::Open { heard_at: now };
+        self.connected_at = Some(now);
         self.restart_wait(now);
     }
 

@@ -66,23 +66,20 @@ impl BucketSource {
         let context = &self.finder.context;
         let is_public = || is_publicly_signed(&context.local, cache, &record.info);
         let Some(bucket) = self.bucket.as_ref().filter(|bucket| bucket.is_reachable()) else {
-            // The state is taken before the request too, since a member may return in between.
-            let was_awaited = self.is_any_reader_awaited(record);
             if self.has_delegate(record).await {
                 return Ok(());
             }
             if !self.is_durable(record).await {
                 return Err(Miss::UNKNOWN);
             }
-            context.probe(&context.bucket_readers(record.cache));
-            let mut best = self
-                .bucket
-                .as_ref()
-                .map_or(Reachability::GivenUp, |bucket| {
-                    bucket.request_index();
-                    bucket.reachability()
-                });
-            if was_awaited || self.is_any_reader_awaited(record) {
+            let mut best = Reachability::GivenUp;
+            if let Some(bucket) = &self.bucket {
+                bucket.request_index();
+                best = bucket.reachability();
+            }
+            let readers = context.bucket_readers(record.cache);
+            context.probe(&readers);
+            if context.is_any_awaited(&readers) {
                 best = Reachability::Awaited;
             }
             return Err(Miss::outage(MissReason::BucketUnreachable, best, is_public));
@@ -114,11 +111,6 @@ impl BucketSource {
             .find_bucket_delegate(&nar)
             .await
             .is_some()
-    }
-
-    fn is_any_reader_awaited(&self, record: &PathRecord) -> bool {
-        let context = &self.finder.context;
-        context.is_any_awaited(&context.bucket_readers(record.cache))
     }
 
     async fn is_durable(&self, record: &PathRecord) -> bool {

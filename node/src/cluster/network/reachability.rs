@@ -32,9 +32,13 @@ impl ClusterContext {
         self.is_connected(&node) && self.reachability(node) == Reachability::Reachable
     }
 
+    /// A member that has only just returned counts too, so that the requests that its outage has broken are repeated.
     pub(crate) fn is_any_awaited(&self, nodes: &[NodeId]) -> bool {
-        let mut states = nodes.iter().map(|node| self.reachability(*node));
-        states.any(|state| state == Reachability::Awaited)
+        nodes.iter().any(|&node| match self.reachability(node) {
+            Reachability::Reachable => self.network.link(node).has_just_connected(),
+            Reachability::Awaited => true,
+            Reachability::GivenUp => false,
+        })
     }
 
     /// Returns `GivenUp` if there are no nodes.

@@ -6,7 +6,6 @@ use std::time::Duration;
 use attic_p2p::fetch::{NO_SOURCE_AFTER, STALLED_AFTER, WAIT_MAX};
 use attic_p2p::ids::NodeId;
 use attic_p2p::link::LinkTable;
-use attic_p2p::progress::RATE_SPAN;
 use tokio::time::Instant;
 
 use crate::exchange::link::{PendingCall, ReplyData, ReplyEnvelope};
@@ -134,11 +133,9 @@ impl ManifestRequests {
         }
     }
 
-    /// Keeps waiting for a peer that may resume, unless there was no progress for 30 s (`RATE_SPAN`).
+    /// Keeps waiting for a holder that is out of reach.
     pub(super) fn defer(&mut self) {
-        if self.progressed_at.elapsed() < RATE_SPAN {
-            self.deferred_at = Instant::now();
-        }
+        self.deferred_at = Instant::now();
     }
 
     /// Cancels all requests but the one to `node`.
