@@ -13,10 +13,9 @@
 //! A *pass-through* skips the spool and the third step: its blocks stay in memory until its only reader has taken them.
 //! It is slower, and serves NARs for which there is no disk space, and large NARs from members that have no `keep_as`.
 
-use std::convert::Infallible;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use attic_store::{Store, StorePathHash};
@@ -71,6 +70,7 @@ pub(crate) struct Downloads {
     /// Wakes the clients that wait because their source has too many transfers.
     transfer_ended: Notify,
     tasks: TaskTracker,
+    is_closing: AtomicBool,
     stop: CancellationToken,
 }
 
@@ -91,6 +91,7 @@ impl Downloads {
             pass_through_memory: Arc::new(Semaphore::new(PASS_THROUGH_MEMORY_MAX)),
             transfer_ended: Notify::new(),
             tasks: TaskTracker::new(),
+            is_closing: AtomicBool::new(false),
             stop,
         })
     }
@@ -278,6 +279,15 @@ impl Downloads {
         let _ = timeout(wait_max, stored).await;
     }
 
+    /// Begins the node's shutdown, which does not wait for downloads that receive nothing.
+    pub(crate) fn close(&self) {
+        self.is_closing.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_closing(&self) -> bool {
+        self.is_closing.load(Ordering::Relaxed)
+    }
+
     /// Ends all downloads without waiting. Handles get [`DownloadError::Cancelled`].
     pub(crate) fn cancel(&self) {
         self.stop.cancel();
@@ -318,7 +328,7 @@ impl DownloadTask {
         let Self(downloads, download) = &self;
         let outcome = tokio::select! {
             outcome = transfer_and_verify(download, &source) => outcome,
-            never = self.probe_while_idle(&*source) => match never {},
+            () = self.probe_while_idle(&*source) => Err(DownloadError::Cancelled),
             () = self.until_abandoned() => Err(DownloadError::Cancelled),
             () = downloads.stop.cancelled() => Err(DownloadError::Cancelled),
         };
@@ -350,13 +360,18 @@ impl DownloadTask {
         }
     }
 
-    async fn probe_while_idle(&self, source: &dyn RemoteNar) -> Infallible {
-        let Self(_, download) = self;
-        loop {
+    /// Probes the source whenever nothing arrives. Returns only if that lasts while the node stops.
+    async fn probe_while_idle(&self, source: &dyn RemoteNar) {
+        let Self(downloads, download) = self;
+        let mut idle_time = Duration::ZERO;
+        while !downloads.is_closing() || idle_time < IDLE_AT_SHUTDOWN_MAX {
             let received = download.wire_bytes.load(Ordering::Relaxed);
             sleep(PROBE_AFTER).await;
             if download.wire_bytes.load(Ordering::Relaxed) == received {
+                idle_time += PROBE_AFTER;
                 source.probe();
+            } else {
+                idle_time = Duration::ZERO;
             }
         }
     }
@@ -433,3 +448,4 @@ const PASS_THROUGH_MEMORY_MAX: usize = 128 << 20;
 const FLUSH_MAX: Duration = Duration::from_secs(4);
 /// How long a lookup waits for a NAR to be stored. Nix waits five minutes, but would remember a miss for an hour.
 const STORE_FOR_CLIENT_MAX: Duration = Duration::from_secs(60);
+const IDLE_AT_SHUTDOWN_MAX: Duration = Duration::from_secs(2);

@@ -228,6 +228,7 @@ impl Node {
         self.services.set_running(false);
         self.services.end_join_waits();
         self.services.resolver.upstreams.close();
+        self.services.resolver.downloads.close();
         // Fails only if all receivers have already stopped.
         let _ = self.stop.send(true);
         self.servers.wait().await;

@@ -162,7 +162,24 @@ impl PathResolver {
         let stores_lead = |cluster: &ClusterSources, id| cluster.nix_stores.head_start(id, &hash);
         let sources = self.sources(cache, own, stores_lead).await;
         let found = find_path(&sources, cache, hash).await;
-        found.map_err(|miss| miss.max(at_start))
+        found.map_err(|miss| match miss.max(at_start) {
+            // Nix cannot get the path from the public cache either.
+            Miss::Public(reason) if self.has_lost_network() => Miss::NotYet(reason),
+            miss => miss,
+        })
+    }
+
+    fn has_lost_network(&self) -> bool {
+        let cluster = self.cluster.get();
+        cluster.is_some_and(|cluster| {
+            cluster
+                .peers
+                .finder
+                .context
+                .network
+                .status()
+                .has_lost_network
+        })
     }
 
     /// Returns the least miss that a lookup has if it begins now, since it may have to do without the cluster.

@@ -112,6 +112,15 @@ pub(crate) fn is_loopback(address: &Multiaddr) -> bool {
     }
 }
 
+/// Whether a listen address shows that this machine is on a network. A link-local one does not.
+pub(crate) fn is_on_network(address: &Multiaddr) -> bool {
+    match address.iter().collect::<Vec<_>>()[..] {
+        [Protocol::Ip4(ip), Protocol::Tcp(_)] => !ip.is_loopback() && !ip.is_link_local(),
+        [Protocol::Ip6(ip), Protocol::Tcp(_)] => !ip.is_loopback() && !ip.is_unicast_link_local(),
+        _ => false,
+    }
+}
+
 /// Whether the host of an address may be reachable from any network. A host name counts as public.
 pub fn is_public(address: &Multiaddr) -> bool {
     match address.iter().next() {

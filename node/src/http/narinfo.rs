@@ -80,6 +80,10 @@ pub(crate) async fn get(
             if !matches!(miss, Miss::NotYet(_)) || head.method == Method::HEAD {
                 return None;
             }
+            // Nix would remember a 404, but after a broken connection it may reach this node's next process.
+            if server.services.resolver.downloads.is_closing() {
+                return Some(Response::new(Body::broken()));
+            }
             sleep(RETRY_EVERY).await;
         }
     };

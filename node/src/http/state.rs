@@ -54,7 +54,8 @@ impl HttpServer {
         })
     }
 
-    /// Counts and logs a 404. Nix looks private paths up in public caches too, so the path is named only if there are none.
+    /// Counts and logs a 404. Nix looks private paths up in public caches too, so a node that knows of any private
+    /// cache names no path.
     pub(crate) fn record_miss(
         &self,
         route: Route,
@@ -71,7 +72,7 @@ impl HttpServer {
                 None
             }
         };
-        tracing::debug!(route = route.name(), cache = %cache.name, path = public_path(), ?reason, "miss");
+        tracing::debug!(route = route.name(), cache = %cache.name, path = public_path(), reason = MissReason::NAMES[reason as usize], "miss");
     }
 
     /// Returns how many bytes a NAR response may read from the store as its next *block*. The length shrinks with the

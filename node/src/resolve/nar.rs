@@ -47,6 +47,8 @@ pub(crate) struct NarSearch<'a, F> {
     own: OwnNixStoreUse,
     choose_range: F,
     wait_until: Instant,
+    /// Bounds the wait for sources that respond but never confirm the NAR. It restarts with each download.
+    outage_began_at: Option<Instant>,
     /// The downloads that have failed although their source responds. The peers and the bucket share one.
     failed: Vec<DownloadKey>,
     /// Keeps the downloads running whose source is out of reach, so that their bytes are not fetched again.
@@ -70,6 +72,7 @@ where
             own,
             choose_range,
             wait_until: Instant::now() + NAR_HOLD_MAX,
+            outage_began_at: None,
             failed: Vec::new(),
             interrupted: Vec::new(),
         }
@@ -83,18 +86,24 @@ where
         {
             return Ok(resolved);
         }
-        let mut outage_began_at = None;
         loop {
             let reason = match self.search_once().await {
                 Err(Miss::NotYet(reason)) => reason,
                 answer => return answer,
             };
-            if matches!(reason, MissReason::Busy | MissReason::Indexing) {
-                if Instant::now() >= self.wait_until {
-                    return Ok(ResolvedNar::Busy);
-                }
-            } else if outage_began_at.get_or_insert_with(Instant::now).elapsed() >= OUTAGE_MAX {
+            let is_busy = matches!(reason, MissReason::Busy | MissReason::Indexing);
+            if !is_busy
+                && self
+                    .outage_began_at
+                    .get_or_insert_with(Instant::now)
+                    .elapsed()
+                    >= OUTAGE_MAX
+            {
                 return Err(Miss::NotYet(reason));
+            }
+            // Nix repeats its request after a 503, and may then reach this node's next process.
+            if Instant::now() >= self.wait_until || self.resolver.downloads.is_closing() {
+                return Ok(ResolvedNar::Busy);
             }
             sleep(RETRY_EVERY).await;
         }
@@ -227,6 +236,7 @@ where
         handle: DownloadHandle,
         range: Range<u64>,
     ) -> Result<RemoteNarReader, Miss> {
+        self.outage_began_at = None;
         let mut reader = DownloadReader::new(handle, self.query.encoding, range);
         let spec = path.nar.spec();
         let started = tokio::select! {

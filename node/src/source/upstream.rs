@@ -281,7 +281,7 @@ impl UpstreamSource {
         }
     }
 
-    /// Begins shutdown: lookups stop waiting, and stalled downloads end soon.
+    /// Begins shutdown: lookups stop waiting.
     pub(crate) fn close(&self) {
         self.lookups.closing.cancel();
     }

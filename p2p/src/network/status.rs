@@ -24,6 +24,8 @@ pub struct NetworkStatus {
     pub tried_all: bool,
     /// Whether a route to some node is still being searched for: see [`super::NetworkHandle::seek`].
     pub is_seeking: bool,
+    /// Whether this machine has had an address on a network, and has none now.
+    pub has_lost_network: bool,
     /// In a large cluster, the members that this node tries to stay connected to. `None` means all members.
     pub persistent_peers: Option<Arc<BTreeSet<NodeId>>>,
     /// Totals since the start.

@@ -22,6 +22,7 @@ use tokio::time::{MissedTickBehavior, interval, sleep_until};
 use crate::bulk;
 use crate::dialer::{AddressSource, DialTarget};
 use crate::ids::NodeId;
+use crate::multiaddr::is_on_network;
 use crate::multiaddr::{is_circuit, without_peer_id};
 use crate::network::behaviour::{Behaviour, BehaviourEvent};
 use crate::network::command::{NetworkCommand, OutboundControlRequest, ReplySender};
@@ -504,6 +505,10 @@ impl<'a> SwarmTask<'a> {
 
     fn publish_status(&mut self) {
         self.state.is_seeking = self.searches.is_seeking_any();
+        let has_network = self.listen_addresses.iter().any(is_on_network);
+        if has_network || self.state.has_network.is_some() {
+            self.state.has_network = Some(has_network);
+        }
         let to_status =
             |(node, peer): (&NodeId, &PeerConnections)| peer.to_status(*node, self.mdns.sees(node));
         let peers = self.peers.iter().map(to_status);

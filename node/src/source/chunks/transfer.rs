@@ -409,9 +409,13 @@ impl RunningChunkTransfer {
         for node in scheduler.fetch.stalled_sources() {
             self.context.holders.probe(node);
         }
-        for (node, _) in self.peers.extract_if(.., |_, peer| peer.is_given_up()) {
-            scheduler.step(FetchEvent::SourceGone { node });
-        }
+        self.peers.retain(|&node, peer| {
+            let is_given_up = peer.is_given_up();
+            if is_given_up {
+                scheduler.step(FetchEvent::SourceGone { node });
+            }
+            !is_given_up
+        });
     }
 
     fn is_holder_awaited(&self) -> bool {

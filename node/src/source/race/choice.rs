@@ -268,11 +268,14 @@ impl SpeedMeter {
             favourite
         };
         // The loser may have been measured during a dip. So a new result is soon tested again, and the interval doubles
-        // with each confirmation. A loser that sent nothing, as when the leader finished each NAR first, confirms nothing.
+        // with each confirmation. A test in which the loser sent nothing is no confirmation.
         let is_confirmed = self.window_len.is_some()
             && leader == self.ranking.leader
             && rates[leader.other()] > 0.0;
-        let interval = if is_confirmed {
+        let interval = if self.distance == HolderDistance::Far && leader == RaceSide::PublicCache {
+            // Far members share the line with the public cache, so a test slows it down and rarely pays.
+            Duration::MAX
+        } else if is_confirmed {
             2 * self.test_interval
         } else {
             TEST_INTERVAL_MIN * self.queue_len

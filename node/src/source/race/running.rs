@@ -2,8 +2,8 @@
 //! the public cache (such as cache.nixos.org) that has signed the path. The first verified NAR wins the *race*.
 //!
 //! Normally only the faster side runs. Both do during a *speed test*, and while the faster one is out of reach. A side
-//! that fails is retried, unless the failure is *final*: it lacks the NAR or has sent wrong bytes. The race is lost when
-//! both sides have failed, and neither is worth waiting for.
+//! that fails is retried, unless the failure is *final*: it lacks the NAR or has sent wrong bytes. The race is lost
+//! when both sides have failed, and neither is worth waiting for.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -161,7 +161,9 @@ impl RaceTask {
                     if attempts[side.other()].failure.is_some() {
                         // A side may respond and yet fail each attempt, so its record alone would not end the race.
                         let since = *both_failed_at.get_or_insert(sampled_at);
-                        if since.elapsed() >= OUTAGE_MAX || !self.may_recover(side, &attempts) {
+                        let is_too_late =
+                            since.elapsed() >= OUTAGE_MAX || self.downloads.is_closing();
+                        if is_too_late || !self.may_recover(side, &attempts) {
                             break Err(failure.error);
                         }
                     }

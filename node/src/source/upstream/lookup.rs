@@ -40,7 +40,7 @@ pub(super) struct NarinfoFinder {
     state: Mutex<LookupState>,
     /// Limits the concurrent lookups.
     permits: Arc<Semaphore>,
-    /// Signals that shutdown has begun: callers stop waiting for lookups, and stalled downloads end.
+    /// Signals that shutdown has begun: callers stop waiting for lookups.
     pub(super) closing: CancellationToken,
     /// Ends the lookup tasks themselves, when the source is dropped.
     pub(super) stop: CancellationToken,

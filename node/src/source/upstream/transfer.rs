@@ -7,14 +7,13 @@
 use std::collections::VecDeque;
 use std::io::Read;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use attic_p2p::link::Reachability;
 use attic_store::StoreError;
 use futures::future::BoxFuture;
 use tokio::runtime::Handle;
-use tokio::time::sleep;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use crate::caches::Cache;
@@ -208,13 +207,7 @@ impl NarTransfer for UpstreamTransfer {
         &'a mut self,
         download: &'a Arc<Download>,
     ) -> BoxFuture<'a, Result<(), DownloadError>> {
-        let closing = self.nar.context.lookups.closing.clone();
-        Box::pin(async move {
-            tokio::select! {
-                outcome = self.fetch(download) => outcome,
-                () = until_stalled_at_shutdown(closing, &download.wire_bytes) => Err(DownloadError::Cancelled),
-            }
-        })
+        Box::pin(self.fetch(download))
     }
 
     fn on_verified(&mut self) {
@@ -337,18 +330,6 @@ fn read_all(
     }
 }
 
-/// Waits until the node stops and then nothing is received for [`STALLED_MAX`], or up to twice that.
-async fn until_stalled_at_shutdown(closing: CancellationToken, received: &AtomicU64) {
-    closing.cancelled().await;
-    loop {
-        let before = received.load(Ordering::Relaxed);
-        sleep(STALLED_MAX).await;
-        if received.load(Ordering::Relaxed) == before {
-            return;
-        }
-    }
-}
-
 const NAR_MAGIC: &[u8] = b"\x0d\0\0\0\0\0\0\0nix-archive-1";
 const BLOCK_LEN: u64 = 256 << 10;
 /// Up to this size, a wrong NAR is replaced by that of another upstream before a client sees it.
@@ -358,4 +339,3 @@ const PUBLIC_VERIFIED_FIRST_MAX: u64 = 8 << 20;
 const WRONG_NARS_MAX: u32 = 3;
 /// A download goes on for this long without a client, so that the client can reconnect.
 const LINGER: Duration = Duration::from_secs(10);
-const STALLED_MAX: Duration = Duration::from_secs(2);

@@ -49,6 +49,8 @@ pub(crate) struct PersistentNetworkState {
     pub(crate) tried_all: bool,
     /// Whether a relay to some node was being searched for when the status was last published.
     pub(crate) is_seeking: bool,
+    /// This is `None` until the machine first has an address on a network.
+    pub(crate) has_network: Option<bool>,
     status: watch::Sender<Arc<NetworkStatus>>,
 }
 
@@ -91,6 +93,7 @@ impl PersistentNetworkState {
             streams,
             tried_all: false,
             is_seeking: false,
+            has_network: None,
             status,
         }
     }
@@ -203,6 +206,7 @@ impl PersistentNetworkState {
         self.status.send_replace(Arc::new(NetworkStatus {
             tried_all: self.tried_all,
             is_seeking: self.is_seeking,
+            has_lost_network: self.has_network == Some(false),
             persistent_peers: self.dialer.persistent_peers(),
             peers,
             listen_addresses,

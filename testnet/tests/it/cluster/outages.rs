@@ -2,8 +2,9 @@
 
 use attic_node_core::api::diagnosis::{MissReason, PathDiagnosis};
 use testnet::cluster::{ONE_COPY, ProcessCluster};
-use testnet::http::Request;
+use testnet::http::{Connection, Request};
 use testnet::nix::random_path;
+use testnet::node::TestNode;
 use testnet::program::until;
 use testnet::sys::hash_part;
 
@@ -16,11 +17,7 @@ fn nix_is_held_until_the_holder_has_restarted_but_a_push_and_doctor_are_not() {
     let nar = cluster[1].nar_target(&path);
     cluster[0].stop();
     until("the holder to be gone", || cluster[1].view().connected == 0);
-    let held = [Request::narinfo("main", &path), Request::get(&nar)].map(|request| {
-        let mut connection = cluster[1].connect();
-        connection.begin(&request).unwrap();
-        connection
-    });
+    let held = begin_requests(&cluster[1], &path, &nar);
 
     let hash = hash_part(&path);
     let check_before_upload = Request::head(&format!("/main/{hash}.narinfo"));
@@ -36,4 +33,29 @@ fn nix_is_held_until_the_holder_has_restarted_but_a_push_and_doctor_are_not() {
     }
     let misses = cluster[1].metric("attic_node_misses_total{reason=\"holders-unreachable\"}");
     assert_eq!(misses, Some(1.0));
+}
+
+#[test]
+fn a_node_that_stops_has_nix_repeat_the_requests_that_it_holds() {
+    let mut cluster = ProcessCluster::joined_with_config(2, ONE_COPY);
+    let path = push_and_spread(&cluster, 0, &[1], "outage-stop", 100_000);
+    let nar = cluster[1].nar_target(&path);
+    cluster[0].stop();
+    until("the holder to be gone", || cluster[1].view().connected == 0);
+    let [mut narinfo, mut nar] = begin_requests(&cluster[1], &path, &nar);
+    assert!(cluster[1].stop().success());
+    assert!(narinfo.read_response(false).is_err());
+    assert_eq!(nar.read_response(false).unwrap().status, 503);
+}
+
+/// Requests a path's narinfo and NAR, each on a connection that the node has accepted.
+fn begin_requests(node: &TestNode, path: &str, nar: &str) -> [Connection; 2] {
+    let connections = [Request::narinfo("main", path), Request::get(nar)].map(|request| {
+        let mut connection = node.connect();
+        connection.send(&Request::get("/readyz")).unwrap();
+        connection.begin(&request).unwrap();
+        connection
+    });
+    assert_eq!(node.get("/readyz").status, 200);
+    connections
 }
