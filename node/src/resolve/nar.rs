@@ -47,7 +47,7 @@ pub(crate) struct NarSearch<'a, F> {
     own: OwnNixStoreUse,
     choose_range: F,
     wait_until: Instant,
-    /// Bounds the wait for sources that respond but never confirm the NAR. It restarts with each download.
+    /// Bounds the wait for sources that respond but never deliver the NAR.
     outage_began_at: Option<Instant>,
     /// The downloads that have failed although their source responds. The peers and the bucket share one.
     failed: Vec<DownloadKey>,
@@ -236,7 +236,10 @@ where
         handle: DownloadHandle,
         range: Range<u64>,
     ) -> Result<RemoteNarReader, Miss> {
-        self.outage_began_at = None;
+        // An upstream counts as reachable after each response's headers, even if no body ever completes.
+        if path.origin != Origin::Upstream {
+            self.outage_began_at = None;
+        }
         let mut reader = DownloadReader::new(handle, self.query.encoding, range);
         let spec = path.nar.spec();
         let started = tokio::select! {

@@ -62,6 +62,7 @@ impl NarTransfer for ChunkTransfer {
             download_changed: download.changes(),
             peers: BTreeMap::new(),
             downloaders: BTreeSet::new(),
+            stream_broke_at: BTreeMap::new(),
             has_searched: false,
             nearest: None,
             has_wired_holder: false,
@@ -93,6 +94,8 @@ struct RunningChunkTransfer {
     peers: BTreeMap<NodeId, TransferPeer>,
     /// The peers that download the same NAR, or did.
     downloaders: BTreeSet<NodeId>,
+    /// The holders whose stream broke and that have not replied since, each with the time of the break.
+    stream_broke_at: BTreeMap<NodeId, Instant>,
     has_searched: bool,
     /// The tier of the nearest holder that has neither denied having chunks nor stalled. `find_peers` updates it.
     nearest: Option<SourceTier>,
@@ -418,9 +421,13 @@ impl RunningChunkTransfer {
         });
     }
 
+    /// Returns whether a holder is out of reach but worth waiting for, or is connected and has just lost its stream.
     fn is_holder_awaited(&self) -> bool {
+        let has_lost_stream = self.stream_broke_at.iter().any(|(node, at)| {
+            at.elapsed() < RESUME_MAX && self.context.exchange.speed(node).is_some()
+        });
         let holders = &self.context.holders;
-        holders.is_any_awaited(&self.nar, &self.delegates)
+        has_lost_stream || holders.is_any_awaited(&self.nar, &self.delegates)
     }
 
     fn are_holders_far(&self) -> bool {
@@ -513,6 +520,12 @@ impl RunningChunkTransfer {
             return;
         };
         peer.has_replied = true;
+        if peer.is_holder && matches!(response.body, ReplyData::Gone) {
+            let entry = self.stream_broke_at.entry(node);
+            entry.or_insert_with(Instant::now);
+        } else {
+            self.stream_broke_at.remove(&node);
+        }
         let event = match (response.body, &mut peer.have) {
             // The scheduler would mistake a repeated reply for progress.
             (ReplyData::Have(have), Some(known)) if have == *known => return,
@@ -562,6 +575,8 @@ fn insert_all(set: &mut SectionSet, sections: impl IntoIterator<Item = u32>) {
 const BATCH_MAX: usize = 32;
 /// Limits the replies that are queued for a transfer. Links wait when the queue is full.
 const INBOX_MAX: usize = 256;
+/// How long a broken stream may take to resume. This is longer than the network takes to look for another relay.
+const RESUME_MAX: Duration = Duration::from_secs(10);
 const RETRY_AFTER_FAILURE: Duration = Duration::from_millis(500);
 /// The search for sources, which also retries failed links, runs at least this often.
 const SEARCH_EVERY: Duration = Duration::from_millis(500);
