@@ -306,7 +306,7 @@ impl NixStoreSource {
     async fn miss(&self, key: PathKey, offer: ConfirmedOffer) -> Miss {
         if offer.sharers.is_empty() {
             self.offers.lock().remove(&key.1);
-            return Miss::UNKNOWN;
+            return self.unconfirmed_miss(key);
         }
         let context = self.context.clone();
         let audience = move || store_audience(&context, key, offer.sharers);
@@ -319,6 +319,20 @@ impl NixStoreSource {
         Miss::outage(MissReason::HoldersUnreachable, reachability, || {
             offer.is_publicly_signed
         })
+    }
+
+    /// A match in a filter may be wrong, so it is worth a wait only if Nix cannot reach any other substituter either.
+    fn unconfirmed_miss(&self, (cache, hash): PathKey) -> Miss {
+        if !self.context.network.status().has_lost_network {
+            return Miss::UNKNOWN;
+        }
+        let mut members = self.members.lock().clone();
+        members.retain(|_, member| member.is_in_filter(cache, &hash));
+        let sharers: Vec<NodeId> = members.into_keys().collect();
+        if sharers.is_empty() || self.context.best_reachability(&sharers) == Reachability::GivenUp {
+            return Miss::UNKNOWN;
+        }
+        Miss::NotYet(MissReason::HoldersUnreachable)
     }
 
     /// Whether the path is private and must stay out of `cache`. The sharer checks that too, but may know fewer private

@@ -83,6 +83,14 @@ impl SwitchedNetwork {
         self.hosts[host].ip(&format!("{family} addr flush dev eth0"));
     }
 
+    /// Gives a host the addresses back that it has lost.
+    #[track_caller]
+    pub fn restore_addresses(&self, host: usize) {
+        for address in self.addresses(host) {
+            self.hosts[host].ip(&format!("addr replace {} dev eth0", with_prefix(address)));
+        }
+    }
+
     /// Gives a host other addresses than it has: 10.77.0.`i+101` and fd77::`i+101`.
     #[track_caller]
     pub fn move_host(&self, host: usize) {

@@ -6,7 +6,7 @@ use std::thread;
 
 use attic_node_core::api::diagnosis::{PathDiagnosis, ServedPath};
 use tempfile::TempDir;
-use testnet::cluster::SwitchedNetwork;
+use testnet::cluster::{IpFamily, SwitchedNetwork};
 use testnet::http::Request;
 use testnet::nginx::NginxServer;
 use testnet::nix::{NixClient, NixKeyPair, random_path};
@@ -26,6 +26,7 @@ struct PublicCacheFixture {
     laptop: SharingMember,
     colleague: SharingMember,
     server: NginxServer,
+    laptop_host: usize,
     server_host: usize,
     colleague_host: usize,
     /// That of the public cache.
@@ -72,6 +73,7 @@ impl PublicCacheFixture {
             laptop,
             colleague,
             server,
+            laptop_host: home,
             server_host: public,
             colleague_host: office,
             key,
@@ -269,6 +271,24 @@ fn a_public_cache_that_fails_at_first_takes_over_once_it_recovers() {
         fs::remove_file(&marker).unwrap();
     });
     assert!(world.sent_by(world.colleague_host) < LARGE / 2);
+}
+
+#[test]
+fn a_laptop_that_has_lost_its_network_waits_only_for_paths_that_a_colleague_probably_has() {
+    let world = PublicCacheFixture::new();
+    let path = world.install(&world.colleague.nix, "tool-1.0", SMALL);
+    // The filter that has this path has the earlier one too.
+    world.shared_package("tool-2.0", SMALL);
+    for family in [IpFamily::Four, IpFamily::Six] {
+        world.network.remove_addresses(world.laptop_host, family);
+    }
+    let node = &world.laptop.node;
+    until("the colleague to be gone", || node.view().connected == 0);
+    let mut client = node.connect();
+    client.begin(&Request::narinfo("main", &path)).unwrap();
+    assert_eq!(node.get(&format!("/main/{:032}.narinfo", 0)).status, 404);
+    world.network.restore_addresses(world.laptop_host);
+    assert_eq!(client.read_response(true).unwrap().status, 200);
 }
 
 #[test]
