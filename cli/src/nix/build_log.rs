@@ -1,10 +1,8 @@
 //! Finds the build logs that the local Nix keeps, and recompresses them for a push.
 
-use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, BufReader, Read};
 use std::path::PathBuf;
-use std::sync::Arc;
 use std::time::Duration;
 
 use attic_store::store_path::StorePath;
@@ -17,8 +15,6 @@ use thiserror::Error;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BuildLogs {
     dir: PathBuf,
-    /// The derivations whose logs count as absent.
-    withheld: Arc<BTreeSet<StorePath>>,
 }
 
 #[derive(Debug, Error)]
@@ -32,18 +28,7 @@ pub(crate) enum BuildLogError {
 impl BuildLogs {
     /// The build logs in `dir`.
     pub fn at(dir: impl Into<PathBuf>) -> Self {
-        Self {
-            dir: dir.into(),
-            withheld: Arc::default(),
-        }
-    }
-
-    /// The same logs, except those of these derivations.
-    pub(crate) fn without(self, derivations: BTreeSet<StorePath>) -> Self {
-        Self {
-            withheld: Arc::new(derivations),
-            ..self
-        }
+        Self { dir: dir.into() }
     }
 
     /// Reads a derivation's log as one zstd frame; `None` if it was not built here. Blocks on the disk. Never has the
@@ -78,9 +63,6 @@ impl BuildLogs {
     /// The file, and whether it is compressed. Nix shards logs by the first two characters of the
     /// hash; very old logs are not sharded.
     fn find(&self, derivation: &StorePath) -> Option<(PathBuf, bool)> {
-        if self.withheld.contains(derivation) {
-            return None;
-        }
         let name = derivation.to_string();
         let (start, rest) = name.split_at_checked(2)?;
         let dir = self.dir.join("drvs");

@@ -44,14 +44,6 @@ impl BatchPushDecisions {
         self.decisions[index].action == PushAction::Send && self.at(index).attributes.is_missing
     }
 
-    /// The derivations of the builds that are not packages. Their logs may show secrets.
-    pub(super) fn derivations_of_other_builds(&self) -> BTreeSet<StorePath> {
-        (0..self.planned.len())
-            .filter(|index| matches!(self.at(*index).attributes.kind, PathKind::OtherBuild(_)))
-            .filter_map(|index| self.planned[index].path.info.deriver.clone())
-            .collect()
-    }
-
     /// Returns the private paths that block others, and some deleted inputs. Those that an upstream has are public.
     pub(super) fn upstream_candidates(&self) -> BTreeSet<usize> {
         let kept_out = (0..self.planned.len()).filter(|index| {

@@ -272,9 +272,8 @@ impl<'a> BatchPusher<'a> {
         } = &self.evaluator;
         let mut options = args.upload_options(store);
         if args.filter.packages_only {
-            // The logs of builds that are no packages, such as dotfiles, may show secrets.
-            let withheld = evaluation.derivations_of_other_builds();
-            options.logs = options.logs.map(|logs| logs.without(withheld));
+            // A log can show secrets that are in no output, such as the token in a download's URL.
+            options.logs = None;
         }
         for (path, entry) in batch {
             let timed = entry.build_seconds.map(|seconds| (path.clone(), seconds));

@@ -134,9 +134,9 @@ pub fn allows_substitutes(derivation: &str) -> bool {
 /// Name, path, algorithm and hash of each output.
 ///
 /// **Source**: `Derivation::unparse` in Nix's `derivations.cc`: that list comes first, and none of its
-/// fields has a quotation mark in it.
+/// fields has a quotation mark in it. `DrvWithVersion` has a quoted version before it.
 fn output_fields(derivation: &str) -> Vec<[&str; 4]> {
-    let list = derivation.split(']').next().unwrap_or_default();
+    let list = derivation.split(['[', ']']).nth(1).unwrap_or_default();
     let texts: Vec<&str> = quoted(list).collect();
     texts.as_chunks::<4>().0.to_vec()
 }

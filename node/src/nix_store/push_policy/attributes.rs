@@ -75,11 +75,11 @@ pub enum PathKind {
     /// A build whose `src` or `srcs` is source code, and that Nix does not prefer to run locally.
     #[default]
     Package,
-    /// A file that evaluation has added.
+    /// A file that evaluation or a user has added.
     Source,
-    /// A directory that evaluation has added, such as a working tree.
+    /// A directory that evaluation or a user has added, such as a working tree.
     Tree,
-    /// The output of a derivation with a fixed hash.
+    /// A path that Nix has made by running a derivation with a fixed hash.
     Download,
     /// The variables of a shell, as `nix develop` records them or `mkShell` builds them.
     Shell,
@@ -116,7 +116,7 @@ impl NoPackageReason {
             }
             Self::NoSrc => "its derivation has no `src`",
             Self::SrcIsNotSourceCode => {
-                "its `src` or `srcs` has something other than source directories and downloads"
+                "its `src` is neither a source directory nor fetched by a derivation, such as `pkgs.fetchurl`"
             }
             Self::MissingSrc => "its `src` is not in this Nix store",
             Self::MissingDerivation => "its derivation is not in this Nix store",

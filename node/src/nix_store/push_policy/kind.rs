@@ -47,8 +47,12 @@ impl<'a, S: NixStoreReader> PathClassifier<'a, S> {
                 drv.as_deref().is_some_and(prefers_local) && !input.attributes.has_blocked_build
             }
         };
+        // A derivation may name a file by its hash although a user has added it, as with `requireFile`.
+        let is_added_by_hand = valid.is_some_and(|valid| valid.info.deriver.is_none())
+            && drv.as_deref().and_then(fixed_output_path).is_some();
         let kind = match (valid, &drv) {
             (Some(valid), _) if self.has_build_variables(&valid.info) => PathKind::Shell,
+            _ if is_added_by_hand => self.source_kind(&input.path),
             (_, Some(drv)) => self.classify_derivation(drv),
             (Some(valid), None) => self.classify_without_derivation(valid),
             (None, None) => PathKind::OtherBuild(NoPackageReason::MissingDerivation),
@@ -58,7 +62,7 @@ impl<'a, S: NixStoreReader> PathClassifier<'a, S> {
         input.attributes.is_empty = valid.is_some_and(|valid| self.is_empty(&valid.info));
         // A build is tooling only if it was made from tooling and public paths, so all its inputs must be known.
         input.attributes.may_be_tooling = match kind {
-            PathKind::Source => is_text,
+            PathKind::Source => is_text && !is_added_by_hand,
             PathKind::Package | PathKind::OtherBuild(_) => is_text && input.are_inputs_known,
             PathKind::Tree | PathKind::Download | PathKind::Shell => false,
         };
@@ -128,16 +132,23 @@ impl<'a, S: NixStoreReader> PathClassifier<'a, S> {
     /// Classifies a file (`Source`) or directory (`Tree`) that evaluation has added, or a build whose `.drv` file is
     /// missing. Such a build is never a `Download`, as it could equally come from a content-addressed derivation.
     fn classify_without_derivation(&self, valid: &ValidPath) -> PathKind {
-        let is_directory = is_directory(&self.store.location(&valid.info.path));
-        let is_addressed = valid.is_content_addressed(&self.store.store_dir());
+        let path = &valid.info.path;
+        let is_directory = is_directory(&self.store.location(path));
         match &valid.info.deriver {
-            None if is_addressed && is_directory => PathKind::Tree,
-            None if is_addressed => PathKind::Source,
+            None if valid.is_content_addressed(&self.store.store_dir()) => self.source_kind(path),
             // `nix develop` names its derivation this way. Other outputs with such a name are directories.
             Some(deriver) if deriver.name().ends_with("-env.drv") && !is_directory => {
                 PathKind::Shell
             }
             _ => PathKind::OtherBuild(NoPackageReason::MissingDerivation),
+        }
+    }
+
+    fn source_kind(&self, path: &StorePath) -> PathKind {
+        if is_directory(&self.store.location(path)) {
+            PathKind::Tree
+        } else {
+            PathKind::Source
         }
     }
 

@@ -62,6 +62,12 @@ impl<'a, S: NixStoreReader> PackageDetector<'a, S> {
         let is_source_code = match self.origin(derivation, &path) {
             InputOrigin::Download => true,
             InputOrigin::Evaluation => is_folder,
+            // The derivations alone can rule it out, so a machine that has not built `src` gets the same answer.
+            InputOrigin::Build(src_derivation)
+                if !self.prepares_source_code(&src_derivation, &BTreeSet::new()) =>
+            {
+                false
+            }
             InputOrigin::Build(src_derivation) => {
                 let valid = self.query(&path).ok_or(NoPackageReason::MissingSrc)?;
                 is_folder && self.prepares_source_code(&src_derivation, &valid.info.references)
