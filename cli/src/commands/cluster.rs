@@ -14,7 +14,7 @@ use crate::args::flags::JsonArgs;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::{bytes, count, suffix};
-use crate::show::cluster::{connected_text, no_key_suffix, show_port};
+use crate::show::cluster::{connected_text, count_connected, no_key_suffix, show_port};
 use crate::show::storage::bucket_line;
 use crate::ui::{Ui, certificate_status, unix_now};
 
@@ -136,7 +136,8 @@ fn print(ui: &Ui, cluster: &ClusterView) -> Result<()> {
         revoked,
         cluster.forked,
     );
-    let mut members = format!("{} ({} connected)", cluster.members, cluster.connected);
+    let connected = count_connected(cluster.connected, cluster.members);
+    let mut members = format!("{} ({connected} connected)", cluster.members);
     // A terminal gets friendlier text. The output for a pipe stays as scripts expect it.
     if ui.data_screen().is_some() && revoked.is_none() && !cluster.forked {
         members = connected_text(cluster.connected, cluster.members);

@@ -45,7 +45,6 @@ pub(super) async fn run(context: &Context, args: &LsArgs) -> Result<()> {
     if printer.shows_lifetimes() {
         printer.lifetimes = lifetimes_of(&client, args, &found).await?;
     }
-    printer.print_headings()?;
     printer.print(found.values())?;
     print_elsewhere_count(&context.ui, args, elsewhere.len() as u64);
     check_named(&client, args, &found, &elsewhere).await
@@ -57,7 +56,6 @@ async fn list_all(client: &Client, args: &LsArgs, mut printer: ListingPrinter<'_
     if printer.shows_lifetimes() {
         printer.lifetimes = client.lifetimes(&args.cache).await?;
     }
-    printer.print_headings()?;
     let mode = if args.cluster { "list" } else { "count" };
     let only = if args.long || args.json {
         ""

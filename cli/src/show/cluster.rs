@@ -42,7 +42,7 @@ pub(crate) fn show_left(ui: &Ui, name: &str, reply: &LeaveReply) {
         ));
     }
     if reply.logs_only_here > 0 {
-        ui.warn(format_args!("{} taken over by no member: a log must be at most 1 MiB and pushed to a node that may write its cache, and the member of version 0.3.0 or later", count(reply.logs_only_here, "build log")));
+        ui.warn(format_args!("{} taken over by no member: either none that may write the cache is connected, or a log is larger than 1 MiB", count(reply.logs_only_here, "build log")));
     }
 }
 
@@ -100,9 +100,14 @@ pub(crate) fn name_or_id(ui: &Ui, node: NodeId, name: Option<&str>) -> String {
     }
 }
 
-/// Returns text like `3 of 3 members connected`. This node counts as connected, as it does on the web page.
+/// Counts the connected members. That includes this node, as the number of members and the web page do.
+pub(crate) fn count_connected(other_connected: u64, members: u64) -> u64 {
+    (other_connected + 1).min(members)
+}
+
+/// Returns text like `3 of 3 members connected`.
 pub(crate) fn connected_text(other_connected: u64, members: u64) -> String {
-    let connected = (other_connected + 1).min(members);
+    let connected = count_connected(other_connected, members);
     format!("{connected} of {} connected", count(members, "member"))
 }
 

@@ -43,6 +43,21 @@ impl TerminalSize {
         lines
     }
 
+    /// Lists `items` after `indent`, with semicolons between them. Only an item that is wider than a line is broken.
+    pub(crate) fn wrap_items(self, indent: &str, items: &[String]) -> Vec<String> {
+        let mut lines: Vec<String> = Vec::new();
+        for item in items {
+            let item = inline(item);
+            match lines.last_mut() {
+                Some(line) if width(line) + "; ".len() + width(&item) <= self.columns => {
+                    line.extend(["; ", &item]);
+                }
+                Some(_) | None => lines.extend(self.wrap(indent, &item)),
+            }
+        }
+        lines
+    }
+
     /// The first `count` lines, with an ellipsis if there are more.
     pub(crate) fn clip(self, mut lines: Vec<String>, count: usize) -> Vec<String> {
         if lines.len() > count {

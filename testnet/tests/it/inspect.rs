@@ -8,7 +8,7 @@ use testnet::node::TestNode;
 use testnet::program::{self, ProgramOutcome, until};
 
 /// Returns a library, and an application that refers to it.
-fn library_and_app(name: &str) -> (String, String) {
+pub(crate) fn library_and_app(name: &str) -> (String, String) {
     let expression = format!(
         r#"let library = run "{name}-library" "echo x > $out"; in [ library (run "{name}-app" "echo ${{library}} > $out") ]"#
     );
@@ -60,17 +60,22 @@ fn the_figures_of_a_listing_are_those_of_each_path() {
 
 #[test]
 fn a_long_listing_shows_counts_and_expiry_and_marks_holders_that_are_off() {
-    let (mut cluster, library, _) = server_and_laptop("long");
+    let (mut cluster, library, _) =
+        server_and_laptop("with-a-name-that-does-not-fit-a-line-of-eighty-columns");
     let list = ["ls", "main", "--cluster", "-l"];
     let shown = on_terminal(&cluster[1], &list)
-        .prints("REFS  LAST USE")
-        .prints(" ago ")
-        .prints("in 3");
+        .prints("reference count 1")
+        .prints(" ago")
+        .prints("expires in 3");
+    assert!(
+        shown.stdout.lines().all(|line| line.chars().count() <= 80),
+        "{shown}"
+    );
     assert!(!shown.stdout.contains("[off]"), "{shown}");
 
     cluster[0].kill();
     until("the holder to be marked", || {
-        on_terminal(&cluster[1], &list).stdout.contains("[off])")
+        on_terminal(&cluster[1], &list).stdout.contains("[off]")
     });
     assert!(!cluster[1].run_ok(&list).stdout.contains("[off]"));
     let listed: Value = cluster[1]

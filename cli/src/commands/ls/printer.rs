@@ -1,4 +1,5 @@
-//! Prints the paths that `ls` lists: as names, as JSON, or in columns. *Holders* are the members that store a path.
+//! Prints the paths that `ls` lists: as names, as JSON, in columns, or with details that fit a terminal.
+//! *Holders* are the members that store a path.
 
 use attic_node_core::api::PathView;
 use attic_node_core::api::inspect::{LifetimeSummary, LifetimesByPath, PathExpiry};
@@ -10,6 +11,7 @@ use crate::exit::Result;
 use crate::format::{bytes, date, elapsed, suffix};
 use crate::show::path_details::holders_text;
 use crate::show::pushers;
+use crate::ui::screen::{TerminalSize, shorten};
 use crate::ui::{Ui, unix_now};
 
 pub(super) struct ListingPrinter<'a> {
@@ -17,17 +19,17 @@ pub(super) struct ListingPrinter<'a> {
     /// The reference count, last use and expiry of each path. Newer paths have no entry, and an old node reports none.
     pub(super) lifetimes: LifetimesByPath,
     format: ListingFormat,
-    lists_cluster: bool,
     store_dir: StoreDir,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy)]
 enum ListingFormat {
     Names,
     Json,
     /// Scripts rely on these columns and their order.
     PipedColumns,
-    Table,
+    /// Each path has a line of its own, and its details follow.
+    Details(TerminalSize),
 }
 
 #[derive(Serialize)]
@@ -46,8 +48,8 @@ impl<'a> ListingPrinter<'a> {
             ListingFormat::Json
         } else if !args.long {
             ListingFormat::Names
-        } else if ui.data_screen().is_some() {
-            ListingFormat::Table
+        } else if let Some(screen) = ui.data_screen() {
+            ListingFormat::Details(screen)
         } else {
             ListingFormat::PipedColumns
         };
@@ -55,34 +57,12 @@ impl<'a> ListingPrinter<'a> {
             ui,
             lifetimes: LifetimesByPath::new(),
             format,
-            lists_cluster: args.cluster,
             store_dir,
         }
     }
 
     pub(super) fn shows_lifetimes(&self) -> bool {
-        matches!(self.format, ListingFormat::Json | ListingFormat::Table)
-    }
-
-    pub(super) fn print_headings(&self) -> Result<()> {
-        if self.format != ListingFormat::Table {
-            return Ok(());
-        }
-        let path = if self.lists_cluster {
-            "PATH (STORED BY)"
-        } else {
-            "PATH"
-        };
-        self.ui.data(format_row([
-            "PLAIN",
-            "COMPRESSED",
-            "PUSHED",
-            "BY",
-            "REFS",
-            "LAST USE",
-            "EXPIRES",
-            path,
-        ]))
+        matches!(self.format, ListingFormat::Json | ListingFormat::Details(_))
     }
 
     /// Writes all lines at once, which takes a fraction of the time. A store path needs no escaping.
@@ -107,64 +87,84 @@ impl<'a> ListingPrinter<'a> {
                     lifetime: self.lifetimes.get(view.info.path.hash()),
                 })
             }),
-            ListingFormat::PipedColumns | ListingFormat::Table => {
-                self.ui.lines(views.map(|view| self.format_columns(view)))
-            }
+            ListingFormat::PipedColumns => self.ui.lines(views.map(|view| self.columns(view))),
+            ListingFormat::Details(screen) => self
+                .ui
+                .lines(views.flat_map(|view| self.details(view, screen))),
         }
     }
 
-    fn format_columns(&self, view: &PathView) -> String {
+    fn columns(&self, view: &PathView) -> String {
         let nar_size = bytes(view.info.nar_size);
         let file_size = view.file_size.map_or_else(|| "damaged".to_owned(), bytes);
-        let pushed_by = view.pushed_by.as_ref();
-        // Prefer the time of the original push, since `published_at` is only when this node got its copy.
-        let pushed = date(pushed_by.map_or(view.published_at, |pusher| pusher.at));
-        let holders = view.copies.clone().map(|mut copies| {
+        let pushed = date(pushed_at(view));
+        let path = view.info.path.full(&self.store_dir);
+        let holders = view.copies.as_ref().map(holders_text);
+        let holders = suffix(holders.map(|holders| format!(" ({holders})")));
+        format!("{nar_size:>11} {file_size:>11}  {pushed}  {path}{holders}")
+    }
+
+    fn details(&self, view: &PathView, screen: TerminalSize) -> Vec<String> {
+        let pusher = view.pushed_by.as_ref().map(pushers::name);
+        let pusher = suffix(pusher.map(|name| format!(" by {name}")));
+        let file_size = match view.file_size {
+            Some(size) => format!("{} compressed", bytes(size)),
+            None => "damaged".to_owned(),
+        };
+        let mut details = vec![
+            format!("pushed {}{pusher}", date(pushed_at(view))),
+            format!("{} ({file_size})", bytes(view.info.nar_size)),
+        ];
+        if let Some(lifetime) = self.lifetimes.get(view.info.path.hash()) {
+            details.extend(describe_lifetime(lifetime, unix_now()));
+        }
+        if let Some(mut copies) = view.copies.clone() {
             for name in &mut copies.holders {
-                if self.format == ListingFormat::Table && copies.holders_off.contains(name) {
+                if copies.holders_off.contains(name) {
                     name.push_str(" [off]");
                 }
             }
-            format!(" ({})", holders_text(&copies))
-        });
-        let path = view.info.path.full(&self.store_dir) + &suffix(holders);
-        if self.format == ListingFormat::PipedColumns {
-            return format!("{nar_size:>11} {file_size:>11}  {pushed}  {path}");
+            details.push(format!("stored by {}", holders_text(&copies)));
         }
-        let pusher = pushed_by.map_or_else(|| "unknown".to_owned(), pushers::name);
-        let [count, used, expires] = match self.lifetimes.get(view.info.path.hash()) {
-            Some(lifetime) => lifetime_cells(lifetime, unix_now()),
-            None => [UNKNOWN; 3].map(str::to_owned),
-        };
-        format_row([
-            &nar_size, &file_size, &pushed, &pusher, &count, &used, &expires, &path,
-        ])
+        let mut lines = vec![self.fit_path(&view.info.path, screen.columns)];
+        lines.extend(screen.wrap_items("  ", &details));
+        lines
+    }
+
+    /// Shortens a path that is too wide. Its hash stays complete, since that is all that other commands need.
+    fn fit_path(&self, path: &StorePath, columns: usize) -> String {
+        let full = path.full(&self.store_dir);
+        if full.len() <= columns {
+            return full;
+        }
+        let hash = path.hash().to_string();
+        let name = shorten(path.name(), columns.saturating_sub(hash.len() + 1));
+        format!("{hash}-{name}")
     }
 }
 
-fn lifetime_cells(lifetime: &LifetimeSummary, now: u64) -> [String; 3] {
-    let used = match lifetime.last_used_at {
+/// Prefers the time of the original push, since `published_at` is only when this node got its copy.
+fn pushed_at(view: &PathView) -> u64 {
+    let pushed_by = view.pushed_by.as_ref();
+    pushed_by.map_or(view.published_at, |pusher| pusher.at)
+}
+
+fn describe_lifetime(lifetime: &LifetimeSummary, now: u64) -> Vec<String> {
+    let mut details = vec![format!("reference count {}", lifetime.reference_count)];
+    match lifetime.last_used_at {
         // Members report a read as the end of its hour, which may be in the future.
-        Some(at) if at > now => "this hour".to_owned(),
-        Some(at) => format!("{} ago", elapsed(now - at)),
-        None => UNKNOWN.to_owned(),
-    };
-    let expires = match lifetime.expiry {
-        PathExpiry::Never => "never".to_owned(),
+        Some(at) if at > now => details.push("used this hour".to_owned()),
+        Some(at) => details.push(format!("used {} ago", elapsed(now - at))),
+        None => {}
+    }
+    details.push(match lifetime.expiry {
+        PathExpiry::Never => "never expires".to_owned(),
         PathExpiry::Pinned => "pinned".to_owned(),
-        PathExpiry::After { at } if at <= now => "due".to_owned(),
-        PathExpiry::After { at } => format!("in {}", elapsed(at - now)),
-        PathExpiry::NotBefore { at } => format!("in {}+", elapsed(at.saturating_sub(now))),
-    };
-    [lifetime.reference_count.to_string(), used, expires]
+        PathExpiry::After { at } if at <= now => "due to expire".to_owned(),
+        PathExpiry::After { at } => format!("expires in {}", elapsed(at - now)),
+        PathExpiry::NotBefore { at } => {
+            format!("expires in {} or later", elapsed(at.saturating_sub(now)))
+        }
+    });
+    details
 }
-
-/// Formats one row of the table. Rows are printed as they come, so the widths are fixed.
-fn format_row(cells: [&str; 8]) -> String {
-    let [nar, file, pushed, pusher, count, used, expires, path] = cells;
-    format!(
-        "{nar:>11} {file:>11}  {pushed:20}  {pusher:16}  {count:>4}  {used:15}  {expires:14}  {path}"
-    )
-}
-
-const UNKNOWN: &str = "-";

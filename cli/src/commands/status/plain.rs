@@ -14,6 +14,7 @@ use crate::doctor::describe;
 use crate::exit::Result;
 use crate::format::{bytes, count, elapsed, suffix};
 use crate::show;
+use crate::show::cluster::count_connected;
 use crate::show::storage::{bucket_line, print_store};
 use crate::steps::sharing;
 use crate::ui::{Ui, certificate_status, unix_now};
@@ -30,7 +31,7 @@ pub(super) fn print(ui: &Ui, snapshot: &StatusSnapshot) -> Result<()> {
     }
     if status.stayed_builds > 0 {
         let line = show::own_builds::stayed_line(status.stayed_builds);
-        ui.field("Stayed here", line)?;
+        ui.field("Stayed here", ui.advice(&line))?;
     }
     sharing::print(ui, &status.nix_store)?;
     show::builds::print(ui, snapshot.builds_once, &status.builds)?;
@@ -118,7 +119,7 @@ fn print_cluster(ui: &Ui, cluster: &ClusterStatus) -> Result<()> {
     let banned = suffix((cluster.banned > 0).then(|| format!(", {} banned", cluster.banned)));
     let name = &cluster.name;
     let members = cluster.members;
-    let connected = cluster.connected;
+    let connected = count_connected(cluster.connected, members);
     ui.data(format_args!(
         "Cluster: {name}, {members} members ({connected} connected{banned})"
     ))?;

@@ -90,7 +90,7 @@ fn info_shows_the_cluster() {
         node.as_str(),
         "Role: keeper, administrator",
         "Certificate: valid until ",
-        "Members: 2 (1 connected)",
+        "Members: 2 (2 connected)",
         "Cache: main (public, read and write)",
         "Paths: 0",
         "Log: ",
@@ -314,7 +314,7 @@ fn on_a_terminal_status_fits_and_counts_this_node_as_connected() {
     );
     founder
         .run_ok(&["status"])
-        .prints("Cluster: office, 2 members (1 connected)");
+        .prints("Cluster: office, 2 members (2 connected)");
 }
 
 #[test]
