@@ -373,10 +373,8 @@ pub(crate) fn unreachable(shell: &ShellContext, client: &Client, error: ClientEr
 fn start_advice(shell: &ShellContext) -> String {
     if shell.location != NodeLocation::Service {
         "Start it with `attic-node up`, or set the service up with `attic-node install`.".to_owned()
-    } else if service::is_from_module() {
-        format!("Start it with `{}`.", start_command(SERVICE_NAME))
     } else {
-        "Start the service with `attic-node install`.".to_owned()
+        format!("Start it with `{}`.", start_command(SERVICE_NAME))
     }
 }
 

@@ -11,6 +11,7 @@ use attic_node_core::node::{StartError, StopError};
 use attic_node_core::sys::file::FileError;
 use attic_node_core::sys::service_manager::{is_launchd, start_command};
 use attic_store::CacheName;
+use rustix::process::geteuid;
 use thiserror::Error;
 use tokio::task::JoinError;
 
@@ -99,7 +100,7 @@ pub(crate) enum CliError {
         invalid: bool,
     },
     #[error("not confirmed; nothing was changed")]
-    NotConfirmed,
+    NotConfirmed { was_asked: bool },
     /// A *ticket*, the password for joining a cluster, is malformed.
     #[error("{0}")]
     Ticket(String),
@@ -263,7 +264,9 @@ impl CliError {
             ),
             Self::Push(PushError::Chunker(_)) => VERSION_HINT,
             Self::Push(PushError::Quota { .. }) => &quota_hint(shell),
-            Self::NotConfirmed => "pass --no-confirm when running non-interactively",
+            Self::NotConfirmed { was_asked: false } => {
+                "pass --no-confirm when running non-interactively"
+            }
             Self::PeerNotIdentified(_) => &peers_hint(shell),
             Self::Ticket(_) => COPY_HINT,
             Self::OtherCluster(_) => LEAVE_HINT,
@@ -454,6 +457,10 @@ fn start_hint(error: &StartError, shell: &ShellContext) -> Option<String> {
         {
             "run as the owner of that directory; the service cannot use one below /home"
         }
+        StartError::File(FileError::Io { source, .. }) if is_denied(source) => &format!(
+            "the node runs as user {0}, who must own the data directory: run `chown -R {0} DIR` on it, or pass another --data-dir",
+            geteuid().as_raw()
+        ),
         StartError::File(error) => &data_file_hint(error, shell)?,
         StartError::Listen(error) if error.source.kind() == io::ErrorKind::AddrInUse => PORT_HINT,
         StartError::Cluster(error) if error.is_port_taken() => MESH_PORT_HINT,
@@ -489,7 +496,7 @@ const SERVICE_HINT: &str = "this is the directory of the service, which `sudo at
 const REMOTE_HINT: &str = "check the address, and that the node runs; by default it serves only its own machine: see docs/guides/configuration.md";
 const MANAGED_HINT: &str = "this file is made from a configuration: change that; `attic-node use CACHE --print` and --nixos \
                             print the lines for it";
-const PORT_HINT: &str = "another program listens there, perhaps another node; choose another port with http.listen, \
+const PORT_HINT: &str = "another program listens there, perhaps another node; stop that, or choose another port with http.listen, \
                          ATTIC_NODE_HTTP_LISTEN or --listen";
 const MESH_PORT_HINT: &str = "another program listens there, perhaps another node; choose another port with mesh.listen \
                               or ATTIC_NODE_MESH_LISTEN";

@@ -260,7 +260,9 @@ impl Ui {
         if args.no_confirm || self.ask(question) {
             Ok(())
         } else {
-            Err(CliError::NotConfirmed)
+            Err(CliError::NotConfirmed {
+                was_asked: self.is_interactive(),
+            })
         }
     }
 

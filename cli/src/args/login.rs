@@ -92,6 +92,9 @@ pub(crate) fn split_subject(text: &str) -> Option<(LoginName, Option<CacheName>)
 
 /// Parses `CACHE` or `NAME:CACHE`, and returns only the cache.
 pub(super) fn parse_cache_name(text: &str) -> Result<CacheName, String> {
+    if text.starts_with(['/', '.']) {
+        return Err("this is a path, but the name of a cache must come first, as in `attic-node push main ./result`".to_owned());
+    }
     let cache = match text.split_once(':') {
         Some((name, cache)) => name.parse::<LoginName>().map(|_| cache)?,
         None => text,

@@ -237,7 +237,12 @@ fn print_cache(ui: &Ui, view: &CacheView) -> Result<()> {
     lines.extend(each("SkipSignedByName", &view.upstream_key_names));
     lines.push(("CacheEverything", view.cache_everything.to_string()));
     lines.extend(each("RequireSignedBy", &view.require_signed_by));
-    ui.fields(&lines)
+    ui.fields(&lines)?;
+    // Scripts that were written for attic look for this line on standard error.
+    if ui.data_screen().is_none() && !ui.is_terminal() {
+        ui.note(format_args!("Public Key: {}", view.public_key));
+    }
+    Ok(())
 }
 
 fn visibility(view: &CacheView) -> &'static str {

@@ -41,12 +41,16 @@ pub(super) async fn run(ui: &Ui, args: DemoArgs) -> Result<()> {
     let mut stopped = Box::pin(stop_signal());
     let parent = temp_dir();
     let dir = private_dir(&parent).map_err(CliError::file("create a folder in", parent))?;
-    let [_bob, ci] = tokio::select! {
+    let ([bob, ci], packages) = tokio::select! {
         biased;
         () = &mut stopped => return Err(CliError::DemoInterrupted),
         survivors = run_scenario(ui, dir.path()) => survivors?,
     };
     if io::stdout().is_terminal() {
+        // The scenario has removed all paths, and the page should have something to show.
+        bob.push(&packages.new).await?;
+        poll_until("the gossip", async || Ok(ci.known_paths().await? > 0)).await?;
+        print_step(ui, "Pushed", "app-1.1 and its library again, to bob");
         let page = format!("{}/#overview", ci.client.endpoint());
         let token = ci.client.token_text().unwrap_or_default();
         print_step(ui, "Open", format!("{page} and sign in with {token}"));
@@ -56,8 +60,8 @@ pub(super) async fn run(ui: &Ui, args: DemoArgs) -> Result<()> {
     Ok(())
 }
 
-/// Runs all steps of the demo. Returns the members that are still running.
-async fn run_scenario(ui: &Ui, dir: &Path) -> Result<[DemoMember; 2]> {
+/// Runs all steps of the demo. Returns the members that are still running, and the packages.
+async fn run_scenario(ui: &Ui, dir: &Path) -> Result<([DemoMember; 2], DemoPackages)> {
     let started = Instant::now();
     let [alice, bob, ci] = start_cluster(ui, dir).await?;
     let packages = DemoPackages::write(dir).map_err(CliError::file("make packages in", dir))?;
@@ -74,7 +78,7 @@ async fn run_scenario(ui: &Ui, dir: &Path) -> Result<[DemoMember; 2]> {
     collect_garbage(ui, &bob, &ci).await?;
     let seconds = started.elapsed().as_secs_f64();
     print_step(ui, "Done", format!("in {seconds:.1} s"));
-    Ok([bob, ci])
+    Ok(([bob, ci], packages))
 }
 
 async fn start_cluster(ui: &Ui, dir: &Path) -> Result<[DemoMember; 3]> {

@@ -24,7 +24,10 @@ pub(super) async fn run(context: &Context, args: &RevokeArgs) -> Result<()> {
         format!("{} ({})", inline(name), short_id(node))
     });
     let question = format_args!("Revoke {whom}? It can never rejoin under this id.");
-    ui.confirm(args.confirm, question)?;
+    // Any other node refuses, and says why.
+    if client.cluster().await?.issuer {
+        ui.confirm(args.confirm, question)?;
+    }
     let reply = client.revoke(&node).await?;
     if reply.unheard {
         ui.warn("no other member was reached: they go on talking to it until one of them meets this node");

@@ -18,7 +18,9 @@ pub(super) async fn run(context: &Context, args: StatusArgs) -> Result<()> {
     if args.watch {
         StopSignals::new().stop(watch(context, args)).await
     } else {
+        let waiting = context.ui.wait_with_notice("Waiting for the node");
         let taken = StatusSnapshot::fetch(context, None).await;
+        drop(waiting);
         print_snapshot(context, args, taken).await.map(drop)
     }
 }

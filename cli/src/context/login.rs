@@ -57,7 +57,7 @@ impl Context {
             && let Some(name) = self.login_without_local_node()
         {
             let hint = format!(
-                "this command is for a node on this machine; to check that of your login, run `attic-node doctor {name}:`"
+                "this command goes to a node on this machine, even with a default login: name a cache as {name}:CACHE, or check that login's node with `attic-node doctor {name}:`"
             );
             self.ui.fail_with_hint(error, Some(hint));
         } else {

@@ -196,6 +196,10 @@ fn not_a_table_error(list: &str, found: &DeValue<'_>, origin: &SettingOrigin) ->
 }
 
 fn unknown_key_error(name: &str, origin: &SettingOrigin) -> ConfigError {
+    // This key of attic's configuration resembles `s3.endpoint`, which means something else.
+    if name == "api-endpoint" {
+        return misspelt_key_error(name, "http.public-url", origin);
+    }
     let sections = KEYS.iter().map(|key| key.section.to_owned());
     let known = KEYS.iter().map(KeyDefinition::full_name).chain(sections);
     match most_similar(name, known, SUGGESTION_MIN) {

@@ -158,6 +158,10 @@ fn unknown_keys_are_refused_with_file_line_and_suggestion() {
             "http.lisen = 1",
             "1: unknown key `http.lisen`, did you mean `http.listen`?",
         ),
+        (
+            "api-endpoint = 'x'",
+            "1: unknown key `api-endpoint`, did you mean `http.public-url`?",
+        ),
         ("colour = true", "1: unknown key `colour`"),
         (
             "[push]\nbody-max = '1 GB or so'",

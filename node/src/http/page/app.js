@@ -58,7 +58,7 @@ function signInView(about) {
     title("Sign in to see this node at work"),
     note("The dashboard shows the builds and time that the cache has saved, the members and their traffic, and who stores each path."),
     card("1. Print the admin token",
-      prose("Run this on the node's machine. If the node has another data directory, the file is there."),
+      prose("Run this on the node's machine. If the node has another data directory, the file is there. The demo prints its token."),
       snippet(about.service ? "sudo cat /var/lib/attic-node/admin-token" : "cat ~/.local/share/attic-node/admin-token")),
     card("2. Paste it", form([field("Token", token)], "Sign in", submit),
       note("It stays in this tab. Any other token works too, and shows the caches that it may read.")),

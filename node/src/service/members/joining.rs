@@ -100,8 +100,9 @@ pub(crate) async fn enter_or_wait(
     } else {
         needed
     };
-    unreached.message += &format!(". {needed}. {BY_ENDPOINT}");
+    unreached.message += &format!(". Check that {dialer} is on. {needed}");
     if is_temporary {
+        unreached.message += &format!(". {BY_ENDPOINT}");
         return Err(unreached);
     }
     let local = Arc::clone(&services.local);
@@ -255,7 +256,7 @@ const NEEDS_OPEN_TICKET: &str = "Only the node that printed this ticket admits w
     network, use a ticket from `sudo attic-node invite --open`, or from an administrator within reach";
 const NEEDS_PUBLIC_MEMBER: &str = "From another network, use a ticket that was printed after a member \
     with a public address had joined";
-const NEEDS_OPEN_PORT: &str = "The ticket names a public address. Check that this machine is online, that the member \
-    is on, and that no firewall blocks its TCP port, by default 7746. A web proxy does not pass the members' traffic";
+const NEEDS_OPEN_PORT: &str = "The ticket names a public address. Check that this machine is online, \
+    and that no firewall blocks its TCP port, by default 7746. A web proxy does not pass the members' traffic";
 const BY_ENDPOINT: &str = "Where only https gets through, do not join: set ATTIC_NODE_ENDPOINT to a member's \
     URL, and ATTIC_NODE_TOKEN to a token from `sudo attic-node token create`";
