@@ -299,7 +299,7 @@ pub(crate) struct UpArgs {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum PushWaitCondition {
-    /// The paths are with the team, or on another member while the server is off or full
+    /// The paths are safely copied, or on another member while the server is off or full
     Copied,
     /// The paths are in the cluster's bucket and survive the loss of every node
     #[value(alias = "s3")]

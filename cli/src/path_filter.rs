@@ -31,8 +31,8 @@ pub(crate) struct FilterArgs {
 /// For the commands that push whatever a machine builds.
 #[derive(Args, Clone, Copy, Debug)]
 pub(crate) struct PackagesOnlyArgs {
-    /// Share downloads, what is built from a `src`, and whatever those refer to; all else stays. A secret
-    /// inside a package or a download, or in a folder that a package copies, is published
+    /// Publish only builds from a `src`, the files that builds download, and whatever those refer to,
+    /// with any secret in them. Dotfiles, systems, images and build logs stay on this machine
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true", require_equals = true)]
     pub(crate) packages_only: Option<bool>,
 }

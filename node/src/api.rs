@@ -80,6 +80,7 @@ pub use self::usage::{CacheUsage, StoreUsage, UsageReply};
 pub use self::verify::{DAMAGED_LISTED_MAX, DamagedNar, VerifyReply, VerifyRequest};
 
 pub mod admins;
+pub mod advice;
 pub mod bucket;
 pub mod builds;
 mod caches;

@@ -27,6 +27,7 @@ use crate::local::attachments::UnattachedUploadTracker;
 use crate::local::removals::RemovalLists;
 use crate::local::traffic::TrafficRecorder;
 use crate::metrics::Metrics;
+use crate::nix_conf::private_keys;
 use crate::nix_store::LocalNixStore;
 use crate::sys::file::FileError;
 use crate::sys::log::chain;
@@ -103,7 +104,9 @@ impl LocalNode {
     }
 
     /// Marks as private the paths that an older release put into private caches, so that no push makes them public.
+    /// Also takes the keys that `use` has recorded while this node was not running.
     fn remember_private_paths(&self) -> Result<(), CacheError> {
+        self.caches.remember_foreign_keys(&private_keys::read())?;
         for cache in self.caches.snapshot().values() {
             if self.caches.may_miss_stored_paths(cache) {
                 let removed = self.removals.list(&cache.name)?.into_iter().collect();

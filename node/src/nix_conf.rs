@@ -12,6 +12,7 @@ use data_encoding::{BASE64, BASE64_NOPAD};
 use self::syntax::lines;
 
 pub mod installed;
+pub mod private_keys;
 pub mod syntax;
 
 /// A line of a nix.conf that assigns a value to a setting.

@@ -82,6 +82,7 @@ pub(crate) struct LocalNixStore {
 impl LocalNixStore {
     pub(crate) fn new(config: &Config, privacy: Arc<PrivacyChecker>) -> Self {
         let data = DataDir::new(&config.data_dir);
+        let builds = SharedBuildFilter::new(config, None);
         let config = config.nix_store.clone();
         Self {
             switch: SharingSwitch::open(data.sharing(), &config),
@@ -89,7 +90,7 @@ impl LocalNixStore {
             public_keys: config.public_keys.iter().cloned().collect(),
             catalog: ValidPathCatalog::new(&config.root),
             checks: PathChecker::open(data.damaged_store_paths()),
-            builds: SharedBuildFilter::new(&data),
+            builds,
             inventory: RwLock::default(),
             offered_builds: AtomicU64::new(0),
             scan: Mutex::default(),
@@ -215,6 +216,7 @@ impl LocalNixStore {
         let evaluator = BuildEvaluator {
             privacy: &self.privacy.now(),
             queue: &self.builds.queue,
+            packages_only: self.is_packages_only(),
             cache,
             route,
         };
@@ -410,6 +412,11 @@ impl LocalNixStore {
         is_complete.then_some(closure)
     }
 
+    /// Whether the machine publishes only packages. Blocks on the disk.
+    pub(crate) fn is_packages_only(&self) -> bool {
+        self.builds.is_packages_only()
+    }
+
     pub(crate) fn status(&self, caches: &CacheRegistry) -> OwnStoreStatus {
         let errors = self.is_shared().then(|| self.errors.lock().clone());
         let offered_builds = self.offered_builds.load(Ordering::Relaxed);
@@ -423,6 +430,7 @@ impl LocalNixStore {
             damaged: self.checks.damaged(),
             builds: self.switch.shares_builds(),
             cannot_sign: self.check_may_sign_builds(caches).err(),
+            packages_only: self.is_packages_only(),
             ..errors.unwrap_or_default()
         }
     }
@@ -455,8 +463,12 @@ pub fn saved_sharing_status(data: &DataDir, config: &NixStoreConfig) -> OwnStore
 }
 
 /// The paths that a new node would offer. It has no caches yet, so nothing is private, and builds count as for all.
-pub fn preview(config: &Config, with_builds: bool) -> io::Result<BTreeSet<StorePath>> {
-    let builds = SharedBuildFilter::new(&DataDir::new(&config.data_dir));
+pub fn preview(
+    config: &Config,
+    with_builds: bool,
+    packages_only: Option<bool>,
+) -> io::Result<BTreeSet<StorePath>> {
+    let builds = SharedBuildFilter::new(config, packages_only);
     let config = &config.nix_store;
     let mut rules = OfferRules::new(config, with_builds, [], unix_now());
     rules.local_builds = with_builds.then_some(OfferScope::AllMembers);

@@ -124,7 +124,7 @@ in
       type = types.bool;
       default = false;
       example = true;
-      description = "Whether `push` sends only downloads, what is built from a `src`, and whatever those refer to. Shared builds then do so too. Otherwise the cache's readers can read home and system configurations.";
+      description = "Whether `push` and `shareBuilds` publish only builds from a `src`, the files that builds download, and whatever those refer to. Otherwise the cache's readers can read home and system configurations.";
     };
 
     pushExclude = mkOption {
@@ -242,6 +242,7 @@ in
     environment.systemPackages = [ cfg.package ];
     environment.etc = lib.mkMerge [
       { "attic-node/config.toml".source = if pkgs.stdenv.buildPlatform.canExecute pkgs.stdenv.hostPlatform then checked else unchecked; }
+      (lib.mkIf cfg.packagesOnly { "attic-node/packages-only".text = "true\n"; })
       (lib.mkIf (!managesNix) {
         "attic-node/nix.conf".text = lines;
         # Also without `push`: a running daemon keeps its settings, and fails every build if its hook is missing.

@@ -122,6 +122,9 @@ lib.runTests {
     (map (lib.hasInfix " main '--exclude=*.iso' '--exclude=-a?' '--size-max=1.5GiB' --packages-only ")
       [ (nixos options).systemd.services.attic-node-push.serviceConfig.ExecStart (darwin options).launchd.daemons.attic-node-push.command ])
     [ true true ];
+  testPackagesOnlyNeedsNoPush = is
+    (map (system: (system { shareBuilds = true; packagesOnly = true; }).environment.etc."attic-node/packages-only".text) [ nixos darwin ])
+    [ "true\n" "true\n" ];
   testPatternThatMatchesNothing = is
     (map (pattern: refusals (nixos { pushExclude = [ pattern ]; })) [ "*.iso" "" "a'b" "%h" "/nix/store/*" "psz32zc269jz40cx0spbf4rz4k0q39dj-a" ])
     [ 0 1 1 1 1 1 ];

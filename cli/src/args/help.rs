@@ -2,9 +2,11 @@
 
 use std::fmt::Write;
 
+use attic_node_core::api::advice;
 use clap::{Command, CommandFactory};
 
 use crate::args::Cli;
+use crate::ui::screen::TerminalSize;
 
 /// A subcommand that `--help` lists, with its examples and its page in the manual.
 struct HelpEntry {
@@ -45,7 +47,16 @@ fn summary_line(command: &Command, name: &str) -> String {
 
 /// Builds the template of the top-level `--help`. clap fills in the placeholders in double braces.
 fn template(command: &Command) -> String {
-    let mut text = format!("{{about}}\n\n{OFFICE_SETUP}\n\n{{usage-heading}} {{usage}}\n");
+    let commands = advice::office_commands().replace('\n', "\n  ");
+    let warning = TerminalSize {
+        columns: 80,
+        rows: 0,
+    }
+    .wrap("", &format!("{} {}", advice::WHAT_LEAVES, advice::TRUST))
+    .join("\n");
+    let mut text = format!(
+        "{{about}}\n\nSet up an office:\n  {commands}\n{warning}\n\n{{usage-heading}} {{usage}}\n"
+    );
     let style = command.get_styles().get_header();
     for (heading, entries) in GROUPS {
         let _ = writeln!(text, "\n{style}{heading}:{style:#}");
@@ -73,7 +84,10 @@ impl HelpEntry {
                 let _ = writeln!(text, "  {example}");
             }
         }
-        format!("{text}\nIn the repository, see docs/{}", self.page)
+        format!(
+            "{text}\nManual: docs/{} in the source of attic-node",
+            self.page
+        )
     }
 }
 
@@ -88,19 +102,6 @@ const COMMON_SUBCOMMANDS: [&str; 9] = [
     "peers",
     "uninstall",
 ];
-
-const OFFICE_SETUP: &str = "\
-Set up an office:
-  # on the machine that stays on
-  sudo attic-node install --share-store --push main --packages-only --build-once --copies all
-  sudo attic-node cache configure main --retention-period 30d
-  sudo attic-node invite --write main --uses 10
-  # on each laptop, with the ticket that invite has printed
-  sudo attic-node install TICKET --share-store --push main --packages-only --build-once --size-cap 50GiB
-A laptop shares downloads, what it builds from a `src`, and whatever those
-refer to. A secret inside a package or a download, or in a folder that a
-package copies, is published. Members learn which programs the others have,
-and anybody who can use Nix on one member can run code on all the others.";
 
 #[rustfmt::skip]
 const GROUPS: &[(&str, &[HelpEntry])] = &[

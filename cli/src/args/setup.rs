@@ -14,7 +14,7 @@ use crate::args::share::ShareConsentArgs;
 use crate::path_filter::{FilterArgs, PackagesOnlyArgs};
 
 #[derive(Args, Debug)]
-#[command(group(ArgGroup::new("filter").args(["exclude", "size_max", "packages_only"]).multiple(true).requires("push")))]
+#[command(group(ArgGroup::new("filter").args(["exclude", "size_max"]).multiple(true).requires("push")))]
 pub(crate) struct InstallArgs {
     /// A ticket from `invite`, or a file with it; `-` reads it from standard input
     pub(crate) ticket: Vec<String>,

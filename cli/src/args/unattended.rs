@@ -137,10 +137,13 @@ pub(crate) enum QueueCommand {
     /// because Nix would otherwise stop building. Run this as the user who runs `queue run`: each
     /// user has a queue.
     Hook(WriteHookScriptArgs),
-    /// List the queued paths
+    /// List the queued paths, and the builds that stayed on this machine
     List {
         #[command(flatten)]
         queue: QueueDirArgs,
+        /// List only the builds of the last week that --packages-only has left out
+        #[arg(long)]
+        stayed: bool,
         #[command(flatten)]
         json: JsonArgs,
     },

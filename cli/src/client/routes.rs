@@ -42,6 +42,7 @@ use attic_node_core::api::{
     PrivatePathsQuery, PrivatePathsReply, PushPlanReply, RemoveReply, RemoveRequest, RevokeReply,
     UsageReply, UsedPathsRequest, VerifyReply, VerifyRequest,
 };
+use attic_store::PublicKey;
 use attic_store::cache_name::CacheName;
 use attic_store::hash::ChunkId;
 use attic_store::store_path::{StorePath, StorePathHash};
@@ -350,6 +351,17 @@ impl Client {
     pub(crate) async fn remember_private(&self, paths: &[StorePathHash]) -> Result<()> {
         let call = ApiRequest::post("nix-store/private", &paths).fail_fast();
         self.call(call).await.map(drop)
+    }
+
+    /// Tells this machine's node the keys of a private cache, so that it treats the paths that they sign as private.
+    pub(crate) async fn remember_private_keys(&self, keys: &[PublicKey]) -> Result<()> {
+        let call = ApiRequest::post("nix-store/private-keys", &keys).fail_fast();
+        self.call(call).await.map(drop)
+    }
+
+    /// The builds of the last week that `--packages-only` has left out, and that no push has sent since.
+    pub(crate) async fn stayed_builds(&self) -> Result<BTreeSet<StorePathHash>> {
+        self.get("queue/stayed").await?.json()
     }
 
     /// Names the builds that `attic-node exec` pushes to a private cache, so that automatic pushes leave them out.

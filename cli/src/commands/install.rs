@@ -12,9 +12,9 @@ use std::env;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use attic_node_core::api::JoinRequest;
 use attic_node_core::api::cluster::ticket_cluster;
 use attic_node_core::api::sharing::ShareState;
+use attic_node_core::api::{JoinRequest, advice};
 use attic_node_core::data_dir::DataDir;
 use attic_node_core::nix_store::push_policy::local_builds::queue_target;
 use attic_node_core::sys::service_manager::is_launchd;
@@ -48,7 +48,7 @@ use crate::nix_conf::Substituter;
 use crate::queue::PushQueue;
 use crate::sending::check_cache;
 use crate::shell::quote_path;
-use crate::steps::{build_once, joining, pushing, sharing};
+use crate::steps::{build_once, joining, private_keys, pushing, sharing};
 use crate::ui::Ui;
 
 mod questions;
@@ -118,6 +118,7 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
     if may_push.is_ok() {
         set_pushing(&mut desired, args, other_hook.is_some());
     }
+    set_packages_only(&mut desired, args);
     if let Some(build_hook) = build_hook {
         desired.build_hook = build_hook;
     }
@@ -131,7 +132,7 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
     }
     if changes.dry_run {
         applied?;
-        return sharing::preview(&service, share);
+        return sharing::preview(&service, share, desired.packages_only);
     }
 
     // Errors of applying, pushing and sharing are returned only now, so that none keeps the others from being done.
@@ -148,7 +149,10 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
     if desired.needs_daemon == Some(true) {
         allowed_users::confirm()?;
     }
-    explain_push_filter(ui, args, &desired);
+    explain_what_leaves(ui, &client, args, share, &desired).await;
+    if args.push.is_some() {
+        private_keys::warn_of_unrecorded(ui, &client, &desired);
+    }
     warn_of_tenant(ui, &client, &desired).await;
     if let Some(other) = other_hook
         && !other.is_chained
@@ -194,7 +198,9 @@ async fn start_service(
         desired.pusher = None;
     } else if args.push == desired.pusher && !dry_run {
         desired.push_filter = args.filter.or(&desired.push_filter);
-        args.packages.apply(&mut desired.push_filter);
+    }
+    if !dry_run {
+        set_packages_only(&mut desired, args);
     }
     machine.apply(&desired, DaemonRestart::Never)?;
     if !dry_run {
@@ -254,7 +260,6 @@ fn set_pushing(desired: &mut MachineSetup, args: &InstallArgs, has_other_hook: b
         }
         desired.pusher = Some(cache.clone());
         desired.push_filter = args.filter.or(&desired.push_filter);
-        args.packages.apply(&mut desired.push_filter);
         // A script that the operator has set up with `queue hook` is replaced by the service's own.
         desired.queue_hook = None;
     } else if !desired.push_hook.is_desired() {
@@ -268,6 +273,13 @@ fn set_pushing(desired: &mut MachineSetup, args: &InstallArgs, has_other_hook: b
     } else {
         HookState::running(script)
     };
+}
+
+fn set_packages_only(desired: &mut MachineSetup, args: &InstallArgs) {
+    desired.packages_only = args.packages.packages_only.or(desired.packages_only);
+    if let Some(is_on) = desired.packages_only {
+        desired.push_filter.packages_only = is_on;
+    }
 }
 
 async fn will_share(client: &Client, share: ShareConsentArgs) -> bool {
@@ -301,7 +313,14 @@ fn check_machine(
     conf: &Path,
 ) -> Result<Option<ForeignHook>> {
     if ServiceManager::find().is_none() {
-        return Err(CliError::Incomplete(NO_SERVICE_MANAGER.to_owned()));
+        let start = if args.ticket.is_empty() {
+            "up"
+        } else {
+            "join TICKET"
+        };
+        return Err(CliError::Incomplete(format!(
+            "this machine runs neither systemd nor launchd: start `attic-node {start}` yourself, then run `attic-node use main`"
+        )));
     }
     let settings = match NixSettings::of_system() {
         Ok(settings) => settings,
@@ -343,25 +362,30 @@ async fn warn_of_tenant(ui: &Ui, client: &Client, setup: &MachineSetup) {
     }
 }
 
-/// Tells the user which builds are pushed. The filter may come from an earlier `install`.
-fn explain_push_filter(ui: &Ui, args: &InstallArgs, setup: &MachineSetup) {
-    let Some(cache) = &setup.pusher else {
-        return;
+/// Tells the user which builds are pushed or shared, if this command has changed that. The filter may come from an
+/// earlier `install`.
+async fn explain_what_leaves(
+    ui: &Ui,
+    client: &Client,
+    args: &InstallArgs,
+    share: ShareConsentArgs,
+    setup: &MachineSetup,
+) {
+    let is_changed = args.push.is_some()
+        || args.packages.packages_only.is_some()
+        || share.should_share_store() == Some(true);
+    let status = client.sharing().await.unwrap_or_default();
+    let packages_only = if setup.pusher.is_some() {
+        Some(setup.push_filter.packages_only)
+    } else {
+        sharing::are_builds_shared(&status.offer).then_some(status.offer.packages_only)
     };
-    if args.push.is_some() && !setup.push_filter.packages_only {
-        ui.warn(format_args!(
-            "home and system configurations that are built here become readable in \"{cache}\", with any password in them"
-        ));
-        ui.hint(format_args!(
-            "to keep them here, run `sudo attic-node install --push {cache} --packages-only`"
-        ));
-    } else if args.push.is_some() {
-        ui.note(
-            "A laptop shares downloads, what it builds from a `src`, and whatever those refer to.",
-        );
-        ui.note("A secret inside a package or a download, or in a folder that a package copies, is published.");
+    match packages_only {
+        Some(true) if is_changed => ui.note(advice::WHAT_LEAVES),
+        Some(false) if is_changed => pushing::warn_of_configurations(ui),
+        Some(_) | None => {}
     }
-    if !setup.push_filter.is_empty() {
+    if setup.pusher.is_some() && !setup.push_filter.is_empty() {
         let options = setup.push_filter.to_words().join(" ");
         ui.note(format_args!("Builds are pushed with {options}"));
         ui.note("Names and sizes do not limit a shared Nix store; `nix-store.exclude` does.");
@@ -511,5 +535,3 @@ fn print_module(ui: &Ui, args: &InstallArgs) -> Result<()> {
 
 const NODE_START_MAX: Duration = Duration::from_secs(60);
 const GENERATED: &str = "this system is built from a configuration, so nothing was changed: add the module above, and rebuild";
-const NO_SERVICE_MANAGER: &str = "this machine runs neither systemd nor launchd: start `attic-node up` yourself, \
-    then run `attic-node use main`";

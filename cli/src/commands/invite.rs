@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use attic_node_core::api::advice::install_command;
 use attic_node_core::api::cluster::ticket_public_addresses;
 use attic_node_core::api::command_hints::NodeLocation;
 use attic_node_core::api::token::CachePattern;
@@ -33,18 +34,17 @@ pub(super) async fn run(context: &Context, args: InviteArgs) -> Result<()> {
     let reply = client.invite(&request).await?;
     print_created(ui, &request);
     let is_for_person = !args.json && ui.data_screen().is_some();
-    let options = install_options(&request);
     if !is_for_person {
         ui.note(format_args!(
-            "{SECRET_WARNING} On the other machine: sudo attic-node install TICKET{options}, or attic-node join TICKET"
+            "{SECRET_WARNING} On the other machine: {}, or attic-node join TICKET",
+            install_command("TICKET", &request)
         ));
     } else if ui.shell().location == NodeLocation::RunByUser {
         ui.note(format_args!("{SECRET_WARNING} On the other machine, run this, or `sudo attic-node install TICKET` for a service:"));
         ui.data(format_args!("attic-node join {}", reply.ticket))?;
     } else {
         ui.note(format_args!("{SECRET_WARNING} On the other machine, run:"));
-        let ticket = &reply.ticket;
-        ui.data(format_args!("sudo attic-node install {ticket}{options}"))?;
+        ui.data(install_command(&reply.ticket, &request))?;
     }
     explain_reachability(ui, &client, &request, &reply.ticket).await;
 
@@ -60,15 +60,6 @@ pub(super) async fn run(context: &Context, args: InviteArgs) -> Result<()> {
         return Ok(());
     }
     ui.data(&reply.ticket)
-}
-
-/// The `install` options that are recommended for an office, if the ticket allows them.
-fn install_options(request: &InviteRequest) -> &'static str {
-    if request.write.iter().any(|cache| cache == "main") {
-        " --share-store --push main --packages-only --build-once --size-cap 50GiB"
-    } else {
-        ""
-    }
 }
 
 fn print_created(ui: &Ui, request: &InviteRequest) {

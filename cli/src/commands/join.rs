@@ -39,7 +39,7 @@ pub(super) async fn run(mut context: Context, args: &JoinArgs) -> Result<()> {
     }
     if args.share.dry_run {
         ticket_cluster(&request.ticket).map_err(CliError::Ticket)?;
-        return sharing::preview(context, args.share);
+        return sharing::preview(context, args.share, None);
     }
     let client = context.client()?;
     match join(&context.ui, &client, &request).await {

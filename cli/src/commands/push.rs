@@ -1,6 +1,6 @@
 //! `push`: selects store paths, has the node plan which of them are missing, uploads those, and reports the result.
 //!
-//! `selection` resolves the arguments, `wait` implements `--wait`, and `report` prints. Paths are *with the team* once
+//! `selection` resolves the arguments, `wait` implements `--wait`, and `report` prints. Paths are *safely copied* once
 //! they would survive the loss of this machine, and *durable* once they are in the cluster's S3 bucket. A *server* is a
 //! member that keeps every path, and a *signer* is one that has the cache's signing key.
 
@@ -189,7 +189,7 @@ impl PushInvocation<'_> {
         match (args.wait, outlook) {
             _ if args.json => {}
             (Some(PushWaitCondition::Copied), _) if awaits_any && is_with_team => {
-                ui.note("The paths are with the team.")
+                ui.note("The paths are safely copied.")
             }
             (Some(PushWaitCondition::Durable), _) if awaits_any && not_durable.is_empty() => {
                 ui.note("The paths are in the bucket.")
@@ -251,4 +251,4 @@ impl PushInvocation<'_> {
 }
 
 const HOW_TO_WAIT: &str =
-    "`attic-node status` tells when they are with the team; --wait=copied waits for that.";
+    "`attic-node status` tells when they are safely copied; --wait=copied waits for that.";

@@ -1,7 +1,7 @@
 //! `queue run | flush | list`: pushes or lists the paths that Nix's post-build-hook has queued on disk.
 //!
 //! `script` writes that hook. The pusher skips paths with a *reservation*, which an `exec` command makes for builds
-//! that belong in a private cache. Paths are *with the team* once they would survive the loss of this machine.
+//! that belong in a private cache. Paths are *safely copied* once they would survive the loss of this machine.
 
 use std::time::{Duration, Instant};
 
@@ -9,7 +9,6 @@ use attic_node_core::api::path_filter::QueuePushTarget;
 use attic_node_core::config::XdgBaseDir;
 use attic_node_core::nix_store::push_policy::attributes::PushTrigger;
 use attic_node_core::push_queue::reservations::ExecReservations;
-use attic_store::store_path::StorePath;
 use serde_json::json;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
@@ -21,10 +20,9 @@ use crate::args::unattended::{
 use crate::client::RetryPolicy;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
-use crate::format::{chain, count, date, span};
+use crate::format::{chain, count, span};
 use crate::machine::service;
 use crate::machine::unit::push_filter;
-use crate::queue::backlog::QueueEntry;
 use crate::queue::{PushQueue, owner};
 use crate::sending::new_observer;
 use crate::shell::{quote, quote_path};
@@ -34,6 +32,7 @@ use crate::ui::{Ui, unix_now};
 use crate::unattended::pusher::{BatchPusher, is_unavailable};
 use crate::unattended::worker::{FlushResult, FlushRetryPolicy, push_forever, push_queued};
 
+mod list;
 mod script;
 
 pub(super) async fn run(context: &Context, subcommand: QueueCommand) -> Result<()> {
@@ -41,7 +40,16 @@ pub(super) async fn run(context: &Context, subcommand: QueueCommand) -> Result<(
         QueueCommand::Run(args) => run_worker(context, &args).await,
         QueueCommand::Flush(args) => interruptible(flush(context, &args)).await,
         QueueCommand::Hook(args) => script::write(context, &args),
-        QueueCommand::List { queue, json } => list(context, &queue, json.json),
+        QueueCommand::List {
+            queue,
+            stayed: false,
+            json,
+        } => list::print_queued(context, &queue, json.json).await,
+        QueueCommand::List {
+            queue,
+            stayed: true,
+            json,
+        } => list::print_stayed(context, &queue, json.json).await,
     }
 }
 
@@ -147,7 +155,7 @@ async fn reset_backlog(queue: &PushQueue, refusal: Option<String>) -> Result<()>
     .await?
 }
 
-/// Pushes the currently queued paths. `--wait` adds retries, and `--wait=copied` waits until they are with the team.
+/// Pushes the currently queued paths. `--wait` adds retries, and `--wait=copied` waits until they are safely copied.
 async fn flush(context: &Context, args: &QueueFlushArgs) -> Result<()> {
     rerun_as_queue_owner(&PushQueue::new(context.queue_dir(&args.run.queue)?))?;
     let queue = open_queue(context, &args.run.queue)?;
@@ -201,7 +209,7 @@ async fn flush(context: &Context, args: &QueueFlushArgs) -> Result<()> {
     conclude(ui, args, &send, &pushed)?;
     if is_with_team {
         ui.note(format_args!(
-            "All that was pushed here to \"{cache}\" is with the team."
+            "All that was pushed here to \"{cache}\" is safely copied."
         ));
     }
     Ok(())
@@ -277,33 +285,6 @@ fn flush_command_excluding(name: &str, args: &QueueRunArgs, send: &CommonPushArg
     }
     let filter = send.filter.for_shell();
     format!("{words}{filter} --exclude {}", quote(name))
-}
-
-fn list(context: &Context, args: &QueueDirArgs, json: bool) -> Result<()> {
-    let ui = &context.ui;
-    let backlog = PushQueue::new(context.queue_dir(args)?).read()?;
-    let mut entries: Vec<_> = backlog.entries().iter().collect();
-    entries.sort_by_key(|(_, entry)| entry.since);
-    if json {
-        let object = |(path, entry): (&StorePath, &QueueEntry)| {
-            json!({
-                "path": path, "derivation": entry.derivation, "queued_at": entry.since,
-                "failures": entry.failures, "next_at": entry.due, "reason": entry.reason,
-            })
-        };
-        return ui.json(&entries.into_iter().map(object).collect::<Vec<_>>());
-    }
-    if entries.is_empty() {
-        ui.note("🤷 Nothing is queued.");
-        return Ok(());
-    }
-    let row = |(path, entry): (&StorePath, &QueueEntry)| {
-        let reason = ui.advice(entry.reason.as_deref().unwrap_or_default());
-        let failures = entry.failures.to_string();
-        [date(entry.since), failures, path.to_string(), reason]
-    };
-    let head = ["QUEUED", "FAILED", "PATH", "REASON"];
-    ui.table(head, 1..2, entries.into_iter().map(row))
 }
 
 fn open_queue(context: &Context, args: &QueueDirArgs) -> Result<PushQueue> {

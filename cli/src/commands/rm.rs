@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use attic_node_core::api::advice::NEEDED_PATHS;
 use attic_node_core::api::pushers::MemberPushes;
 use attic_node_core::api::{NodeId, PathsByPusherReply, REMOVE_MAX, RemoveReply, RemoveRequest};
 use attic_store::cache_name::CacheName;
@@ -180,7 +181,7 @@ impl PathRemoval<'_> {
         if preview.needed_by.is_empty() {
             return Ok(());
         }
-        ui.note("These paths need what you remove, so Nix could no longer fetch them:");
+        ui.note(NEEDED_PATHS);
         ui.notes(preview.needed_by.iter().map(|path| format!("  {path}")));
         if ui.ask("Remove it all the same?") {
             return Ok(());

@@ -9,7 +9,9 @@ use crate::args::share::ShareCommand;
 use crate::context::Context;
 use crate::doctor::path::why_withheld;
 use crate::exit::Result;
-use crate::steps::sharing::{apply_change, hint_at_builds, print, print_offered_paths};
+use crate::steps::sharing::{
+    apply_change, hint_at_builds, print, print_offered_paths, warn_of_configurations,
+};
 
 pub(super) async fn run(context: &Context, subcommand: ShareCommand) -> Result<()> {
     let ui = &context.ui;
@@ -27,7 +29,8 @@ pub(super) async fn run(context: &Context, subcommand: ShareCommand) -> Result<(
             if let Some(builds) = builds {
                 client.change_sharing(ShareChange::Builds(builds)).await?;
             }
-            ShareChange::Share(true)
+            apply_change(context, ShareChange::Share(true)).await?;
+            return warn_of_configurations(context).await;
         }
         ShareCommand::Off => ShareChange::Share(false),
         ShareCommand::Pause { time } => ShareChange::Pause {

@@ -11,7 +11,7 @@ pub(super) async fn run(mut context: Context, args: UpArgs) -> Result<()> {
     let listen = args.listen.map(|listen| ("http.listen", listen));
     context.sources.flags.extend(listen);
     if args.share.dry_run {
-        return sharing::preview(&context, args.share);
+        return sharing::preview(&context, args.share, None);
     }
     let mut node = RunningNode::start(&context).await?;
     node.print_welcome(&context.ui)?;

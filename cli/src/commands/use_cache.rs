@@ -5,7 +5,7 @@
 
 use std::path::{Path, PathBuf};
 
-use attic_node_core::api::CacheView;
+use attic_node_core::api::{CacheView, advice};
 use attic_node_core::nix_conf::system_conf_dir;
 use attic_store::cache_name::CacheName;
 use rustix::process::geteuid;
@@ -26,6 +26,7 @@ use crate::machine::{LockedMachine, daemon, narinfo_cache, service, token};
 use crate::nix::program::NixRunError;
 use crate::nix::settings::NixSettings;
 use crate::nix_conf::{Substituter, is_same_cache, node_url};
+use crate::steps::private_keys;
 use crate::ui::Ui;
 
 pub(super) async fn run(context: &Context, args: &UseArgs) -> Result<()> {
@@ -42,6 +43,8 @@ pub(super) async fn run(context: &Context, args: &UseArgs) -> Result<()> {
     if args.print || args.nixos {
         if let Some(public_url) = client.about().await.ok().and_then(|about| about.public_url) {
             substituter.url = format!("{public_url}{}", args.cache);
+        } else if client.endpoint().is_loopback() {
+            ui.note(advice::LOOPBACK_ADDRESS);
         }
         if !cache.public {
             explain_token_needed(ui, &cache.name, &substituter.url);
@@ -67,6 +70,10 @@ pub(super) async fn run(context: &Context, args: &UseArgs) -> Result<()> {
     };
     let as_root = (!geteuid().is_root()).then(|| system_use_command(ui, &args.cache));
     let as_root = as_root.as_deref();
+    // This comes first, so that Nix cannot fetch a private path that still counts as public.
+    if !cache.public && !args.dry_run {
+        private_keys::record(context, &cache.name, &substituter).await;
+    }
     match add_cache(changes, &client, &target, &cache, &substituter, as_root).await {
         // This user cannot store a token. That is harmless if a test fetch shows that root has given Nix one.
         Err(CliError::NoTokenForNix { .. })

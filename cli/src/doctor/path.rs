@@ -19,6 +19,7 @@ use attic_node_core::api::path_filter::{PathAvailability, UpstreamKeys};
 use attic_node_core::api::sharing::ShareState;
 use attic_node_core::api::{CacheView, ErrorKind};
 use attic_node_core::nix_store::derivation::allows_substitutes;
+use attic_node_core::nix_store::push_policy::attributes::NoPackageReason;
 use attic_store::narinfo::NarInfo;
 use attic_store::{PathInfo, StoreDir, StorePath};
 
@@ -130,7 +131,7 @@ impl<'a> PathDiagnoser<'a> {
         Ok((findings, problems))
     }
 
-    /// Reports a local build that is not "with the team" yet. It is once the S3 bucket or a *server* (a member that
+    /// Reports a local build that is not safely copied yet. It is once the S3 bucket or a *server* (a member that
     /// keeps every path) has its closure. If there is no other server, any other member will do.
     async fn check_only_here(&self, path: &StorePath, severity: Severity) -> Option<Problem> {
         if !is_here(path) || !self.client.is_on_this_machine() {
@@ -147,7 +148,7 @@ impl<'a> PathDiagnoser<'a> {
                 } else {
                     "`attic-node status` tells when it is."
                 };
-                let title = format!("{} is not with the team yet", path.name());
+                let title = format!("{} is not safely copied yet", path.name());
                 return Some(severity.of(title, own_builds::line(&builds), hint));
             }
         }
@@ -196,7 +197,7 @@ impl<'a> PathDiagnoser<'a> {
                 if let Some(tools) = derivation.as_ref().and_then(shell::dev_shell_tools) {
                     return self.explain_shell(path, tools, needed_paths).await;
                 }
-                let mut problems = Vec::from_iter(self.never_substituted(path, derivation));
+                let mut problems = Vec::from_iter(self.never_substituted(path, derivation.clone()));
                 if let Some(cache) = self.offering_cache(&diagnoses) {
                     if !is_here(path) {
                         problems.push(not_served_to_this_client(path));
@@ -222,7 +223,9 @@ impl<'a> PathDiagnoser<'a> {
                 } else if let Some(problem) = self.not_offered_now(path.name(), &diagnoses).await {
                     problems.push(problem);
                 } else {
-                    problems.extend(why_not_offered(path, &diagnoses));
+                    let unbuilt = derivation.filter(|_| !is_here(path));
+                    let no_package = unbuilt.as_ref().and_then(shell::no_package_reason);
+                    problems.extend(why_not_offered(path, &diagnoses, no_package));
                 }
                 problems.extend(history::same_name_notices(self.viewer, self.caches, path).await);
                 return Ok((Vec::new(), problems));
@@ -657,8 +660,12 @@ fn not_served_to_this_client(path: &StorePath) -> Problem {
     Error.of(title, why, hint)
 }
 
-/// The problems of a requested path that no cache serves.
-fn why_not_offered(path: &StorePath, diagnoses: &[PathDiagnosis]) -> Vec<Problem> {
+/// The problems of a requested path that no cache serves. `no_package` is set if its derivation builds no package.
+fn why_not_offered(
+    path: &StorePath,
+    diagnoses: &[PathDiagnosis],
+    no_package: Option<NoPackageReason>,
+) -> Vec<Problem> {
     let mut problems = causes(path.name(), diagnoses);
     // That this machine withholds the path does not say why Nix had to build it, so "Nobody offers" is then added too.
     let own = withheld_here(path.name(), diagnoses);
@@ -674,6 +681,12 @@ fn why_not_offered(path: &StorePath, diagnoses: &[PathDiagnosis]) -> Vec<Problem
         let distinct: BTreeSet<_> = unshared.chain(unqueried).collect();
         let unchecked = Vec::from_iter(distinct).join("; ");
         let mut hint = "Unless Nix finds it in another cache, such as cache.nixos.org, somebody has to build it, and then push it or share their builds. Private caches were checked only if you may read them.".to_owned();
+        if let Some(reason) = no_package {
+            hint = format!(
+                "A machine with --packages-only never pushes or shares it by itself: it is no package, as {}. {hint}",
+                reason.describe()
+            );
+        }
         let has_unqueried = |diagnosis: &PathDiagnosis| !diagnosis.unasked.is_empty();
         if diagnoses.iter().any(has_unqueried) {
             hint.insert_str(0, "A member that is off may have it: turn that on first. ");

@@ -5,7 +5,9 @@
 use std::collections::BTreeSet;
 
 use attic_node_core::nix_store::derivation::{allows_substitutes, inputs, is_shell};
-use attic_node_core::nix_store::push_policy::attributes::{PathAttributes, PathKind};
+use attic_node_core::nix_store::push_policy::attributes::{
+    NoPackageReason, PathAttributes, PathKind,
+};
 use attic_node_core::nix_store::push_policy::kind::PathClassifier;
 use attic_node_core::nix_store::reader::{NixStoreReader, ValidPath};
 use attic_store::StorePath;
@@ -45,6 +47,16 @@ pub(super) fn dev_shell_tools(derivation: &StorePath) -> Option<Vec<StorePath>> 
         }
     }
     Some(tools.into_iter().collect())
+}
+
+/// Why a derivation builds no package. `None` if it does, or if only the machine that builds it can tell.
+pub(super) fn no_package_reason(derivation: &StorePath) -> Option<NoPackageReason> {
+    let store = LocalStore::assumed();
+    let text = store.derivation(derivation)?;
+    match PathClassifier::new(&store).classify_derivation(&text) {
+        PathKind::OtherBuild(reason) if !reason.is_uncertain() => Some(reason),
+        _ => None,
+    }
 }
 
 /// The attributes of a path that was built on this machine and is not a package. `None` for any other path.

@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 
 use attic_node_core::nix_conf::installed::RECORD;
 use attic_node_core::nix_conf::syntax::lines;
+use attic_node_core::nix_store::push_policy::packages_only;
 
 use crate::exit::{CliError, Result};
 use crate::files;
@@ -75,7 +76,7 @@ impl MachineSnapshot {
             let hooks = [hook::PUSH, build_hook::KIND];
             paths.extend(hooks.map(|kind| kind.script_path(conf.path())));
             paths.extend([CONFIG, build_hook::DROP_IN, DATA_DROP_IN].map(PathBuf::from));
-            paths.extend([new_caches::FILE, RECORD].map(PathBuf::from));
+            paths.extend([new_caches::FILE, RECORD, packages_only::FILE].map(PathBuf::from));
             if let Some(manager) = self.system.services.manager {
                 paths.extend(unit::ALL.map(|unit| unit.file(manager)));
             }
@@ -139,6 +140,7 @@ impl MachineSnapshot {
             has_upstream,
             push_hook,
             push_filter: pusher.as_deref().map(unit::filter_in).unwrap_or_default(),
+            packages_only: self.bytes(packages_only::FILE).map(packages_only::parse),
             pusher: pusher.and_then(|text| unit::cache_in(&text)),
             queue_hook: self.queue_hook(file.path()),
             build_hook: BuildOnceSetup {

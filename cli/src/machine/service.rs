@@ -6,6 +6,7 @@ use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use attic_node_core::api::advice::add_to_module;
 use attic_node_core::config;
 use attic_node_core::data_dir::DataDir;
 use attic_node_core::nix_conf::syntax::lines;
@@ -60,14 +61,9 @@ pub(crate) fn is_config(file: &Path) -> bool {
     file == Path::new(CONFIG) || real(file).is_some_and(|file| real(CONFIG.as_ref()) == Some(file))
 }
 
-/// The hint for using a cache under the module. It names no key, since one that is written there is never updated.
+/// The hint for using a cache under the module.
 pub(crate) fn follow_advice(cache: &CacheName, is_public: bool) -> String {
-    let option = if is_public {
-        "followCaches"
-    } else {
-        "privateCaches"
-    };
-    format!("add \"{cache}\" to `services.attic-node.{option}`, and rebuild")
+    add_to_module(&format!("\"{cache}\""), is_public)
 }
 
 /// The command that adds an `!include` of [`MODULE_LINES`] to nix.conf, if the module needs one and it is missing.

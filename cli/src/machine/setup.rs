@@ -38,6 +38,8 @@ pub(crate) struct MachineSetup {
     pub(crate) pusher: Option<CacheName>,
     /// The paths that this service leaves out.
     pub(crate) push_filter: FilterArgs,
+    /// The machine's `--packages-only`, for pushes and shared builds. `None` if no `install` has set it.
+    pub(crate) packages_only: Option<bool>,
     /// A script of `queue hook` that the operator has named in nix.conf. A plan can only remove it.
     pub(crate) queue_hook: Option<String>,
     /// The hook of `build-once`, which makes Nix wait while another member runs the same build.

@@ -5,6 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use attic_node_core::nix_conf::system_conf_dir;
+use attic_node_core::nix_store::push_policy::packages_only;
 use attic_store::CacheName;
 
 use crate::machine::changes::output_of;
@@ -136,7 +137,9 @@ pub(crate) fn pusher_cache() -> Option<CacheName> {
 
 /// The paths that the service does not push.
 pub(crate) fn push_filter() -> FilterArgs {
-    filter_in(&read_pusher().unwrap_or_default())
+    let mut filter = filter_in(&read_pusher().unwrap_or_default());
+    filter.packages_only |= packages_only::of_service() == Some(true);
+    filter
 }
 
 fn read_pusher() -> Option<String> {

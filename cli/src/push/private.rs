@@ -5,9 +5,9 @@ use std::mem;
 use std::path::Path;
 
 use attic_node_core::api::{PrivatePathsQuery, PrivatePathsReply, PrivatePathsReport};
-use attic_node_core::nix_conf::trusted_keys;
+use attic_node_core::nix_conf::{private_keys, trusted_keys};
 use attic_node_core::nix_store::push_policy::attributes::PathPrivacy;
-use attic_store::{CacheName, PathInfo, StorePathHash};
+use attic_store::{CacheName, PathInfo, StoreDir, StorePathHash, TrustedKeys};
 
 use crate::client::{Client, ClientError};
 
@@ -19,6 +19,7 @@ pub(crate) async fn find(
     cache: &CacheName,
     paths: Vec<PathInfo>,
 ) -> Result<BTreeMap<StorePathHash, PathPrivacy>, ClientError> {
+    let private_keys = private_keys::read();
     let mut found = BTreeMap::new();
     for part in split_for_requests(paths) {
         let query = PrivatePathsQuery {
@@ -26,6 +27,7 @@ pub(crate) async fn find(
             paths: part,
             report_unknown: true,
             trusted_keys: Some(trusted_keys(Path::new("/"))),
+            private_keys: private_keys.clone(),
         };
         let report = match client.private_paths(&query).await? {
             // An older node sends one list, of the paths that are or may be private.
@@ -35,11 +37,20 @@ pub(crate) async fn find(
             },
             PrivatePathsReply::Report(report) => report,
         };
+        // An older node ignores the keys. It cannot say either which of their paths are public, so all count as private.
+        let mut unchecked = TrustedKeys::default();
+        if !report.has_checked_keys {
+            unchecked = query.private_keys.into_iter().collect();
+        }
+        let has_unchecked_signature = |info: &PathInfo| {
+            let fingerprint = info.fingerprint(&StoreDir::default());
+            unchecked.verify(&fingerprint, &info.signatures).is_some()
+        };
         let [private, unknown, stored] =
             [report.private, report.unknown, report.held].map(BTreeSet::from_iter);
         for info in &query.paths {
             let hash = *info.path.hash();
-            if private.contains(&hash) {
+            if private.contains(&hash) || has_unchecked_signature(info) {
                 let is_stored = stored.contains(&hash);
                 found.insert(hash, PathPrivacy::Private { is_stored });
             } else if unknown.contains(&hash) {

@@ -9,6 +9,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use attic_node_core::api::{PLAN_PATHS_MAX, PlanPath, PlanRequest, PushPlanReply, SessionGrant};
+use attic_node_core::nix_conf::private_keys;
 use attic_store::hash::ChunkId;
 use attic_store::store_path::StorePathHash;
 use data_encoding::HEXLOWER;
@@ -200,6 +201,10 @@ pub(super) async fn request_session(
         reply.full_because = more.full_because.or(reply.full_because);
         // Each reply adds to the quota the space of the paths that its own part replaces, so the largest value is used.
         reply.quota_left = reply.quota_left.max(more.quota_left);
+    }
+    // The node cannot know that this machine uses the private caches of another team.
+    if !reply.is_private && !reply.check_private {
+        reply.check_private = !private_keys::read().is_empty();
     }
     Ok(reply)
 }

@@ -1,5 +1,5 @@
-//! Formats the status line that says whether a machine's pushed builds have copies elsewhere in its cluster ("with the
-//! team"). A *member* is a machine of that cluster, and a *server* is a member that stays on and keeps every path.
+//! Formats the status line that says whether a machine's pushed builds have copies elsewhere in its cluster.
+//! A *member* is a machine of that cluster, and a *server* is a member that stays on and keeps every path.
 
 use attic_node_core::api::own_builds::{ServerLagReason, UnreplicatedBuilds};
 
@@ -18,12 +18,12 @@ pub(crate) fn line_of_member(builds: &UnreplicatedBuilds) -> String {
 /// Returns the line about the builds that `--packages-only` has not pushed, such as dotfiles, which may hold secrets.
 pub(crate) fn stayed_line(builds: u64) -> String {
     let builds = count(builds, "build");
-    format!("{builds} in the last week, by --packages-only; `attic-node doctor PATH` says why")
+    format!("{builds} in the last week, by --packages-only; `attic-node queue list` names them")
 }
 
 fn line_for(builds: &UnreplicatedBuilds, location: &str) -> String {
     if builds.paths() == 0 {
-        return "all that were pushed are with the team".to_owned();
+        return "nothing waits to be copied".to_owned();
     }
     let about = suffix(builds.is_estimate.then_some("about "));
     let mut parts = Vec::new();
@@ -67,7 +67,7 @@ mod tests {
     #[test]
     fn the_line_speaks_of_pushed_paths_and_of_where_they_are() {
         let mut builds = UnreplicatedBuilds::default();
-        assert_eq!(line(&builds), "all that were pushed are with the team");
+        assert_eq!(line(&builds), "nothing waits to be copied");
         builds.not_on_server_paths = 2;
         builds
             .servers

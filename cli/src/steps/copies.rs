@@ -1,5 +1,5 @@
 //! Implements `--wait=copied`: polls the *node* (the cache server) until pushed paths are safe without its machine, or
-//! "with the team", because the cluster's other nodes (its *members*) or its S3 bucket have copies.
+//! safely copied, because the cluster's other nodes (its *members*) or its S3 bucket have copies.
 
 use std::time::{Duration, Instant};
 
@@ -20,7 +20,7 @@ pub(crate) async fn check(client: &Client, cache: &CacheName) -> Result<()> {
 
 /// Waits for copies of `paths`. If that is `None`, waits for all paths that were pushed to this cache of the node.
 ///
-/// Returns whether they are with the team. While no server (a member that keeps every path) is on and has free space,
+/// Returns whether they are safely copied. While no server (a member that keeps every path) is on and has free space,
 /// another member's copy ends the wait, with a warning.
 pub(crate) async fn wait(
     ui: &Ui,
@@ -52,7 +52,7 @@ pub(crate) async fn wait(
         }
         if Instant::now() >= deadline {
             return Err(CliError::Incomplete(format!(
-                "pushed, but not with the team within the time given: {line}"
+                "pushed, but not safely copied within the time given: {line}"
             )));
         }
         total = left.paths().max(total);

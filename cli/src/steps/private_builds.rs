@@ -1,13 +1,13 @@
 //! Warns of the two ways by which this machine could publish builds that are made for a private cache: it may push all
 //! of its builds to another cache automatically, or it may let other members fetch them from its Nix store.
 
-use attic_node_core::api::sharing::ShareState;
 use attic_store::CacheName;
 
 use crate::context::Context;
 use crate::machine::hook;
 use crate::machine::unit::pushed_cache;
 use crate::nix::settings::NixSettings;
+use crate::steps::sharing::are_builds_shared;
 use crate::ui::Ui;
 
 /// The automatic push of all builds of this machine to another cache. The name of that cache may be unknown.
@@ -41,8 +41,7 @@ pub(crate) async fn warn_of_shared_builds(context: &Context, cache: &CacheName) 
         return;
     };
     if let Ok(sharing) = node.sharing().await
-        && sharing.offer.includes_builds()
-        && !matches!(sharing.offer.state, ShareState::Off | ShareState::Undecided)
+        && are_builds_shared(&sharing.offer)
     {
         let ui = &context.ui;
         ui.warn(format_args!(

@@ -26,7 +26,25 @@ pub(crate) async fn ask_and_set(context: &Context, mut args: ShareConsentArgs) -
         let ui = context.ui.clone();
         args = spawn_blocking(move || ask(&ui, args, &offer)).await?;
     }
-    set(context, args).await
+    set(context, args).await?;
+    if args.should_share_store() == Some(true) {
+        warn_of_configurations(context).await?;
+    }
+    Ok(())
+}
+
+/// Warns if the node shares builds without `--packages-only`.
+pub(crate) async fn warn_of_configurations(context: &Context) -> Result<()> {
+    let offer = context.client()?.sharing().await?.offer;
+    if are_builds_shared(&offer) && !offer.packages_only {
+        pushing::warn_of_configurations(&context.ui);
+    }
+    Ok(())
+}
+
+/// Whether local builds are offered, or will be after a pause.
+pub(crate) fn are_builds_shared(offer: &OwnStoreStatus) -> bool {
+    offer.includes_builds() && !matches!(offer.state, ShareState::Off | ShareState::Undecided)
 }
 
 /// Asks what neither `args` nor an earlier choice answers. Blocks on the terminal.
@@ -55,7 +73,11 @@ pub(crate) async fn set(context: &Context, args: ShareConsentArgs) -> Result<()>
 }
 
 /// Lists the paths that these options would share, for a dry run. It needs no running node.
-pub(crate) fn preview(context: &Context, args: ShareConsentArgs) -> Result<()> {
+pub(crate) fn preview(
+    context: &Context,
+    args: ShareConsentArgs,
+    packages_only: Option<bool>,
+) -> Result<()> {
     let config = context.config()?;
     let configured = &config.nix_store;
     let with_builds = args.share_builds.unwrap_or(configured.share_local_builds);
@@ -65,7 +87,7 @@ pub(crate) fn preview(context: &Context, args: ShareConsentArgs) -> Result<()> {
         );
         return Ok(());
     }
-    let paths = nix_store::preview(&config, with_builds)
+    let paths = nix_store::preview(&config, with_builds, packages_only)
         .map_err(|error| CliError::Incomplete(error.to_string()))?;
     print_offered_paths(&context.ui, &paths)
 }

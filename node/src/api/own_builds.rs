@@ -1,4 +1,4 @@
-//! Reports the builds that would be lost with this machine. A build is safe, or *with the team*, once the cluster's S3
+//! Reports the builds that would be lost with this machine. A build is *safely copied* once the cluster's S3
 //! bucket has it, or a server has promised to keep it. A *server* is a member that keeps a copy of every path
 //! (`mesh.copies = "all"`). Where a cache has none, and on a server itself, any other member will do.
 //!
@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::api::defaults::is_default;
 
-/// Counts the queued and pushed paths that are not with the team. The node does not know of other builds.
+/// Counts the queued and pushed paths that are not safely copied. The node does not know of other builds.
 ///
 /// Paths that an upstream has, excluded paths and caches that are not shared do not count.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -77,7 +77,7 @@ pub enum OnlyHereReason {
     Other,
 }
 
-/// A request to find out which pushed paths are not with the team.
+/// A request to find out which pushed paths are not safely copied.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicationQuery {
     /// The cache.
@@ -88,7 +88,7 @@ pub struct ReplicationQuery {
 }
 
 impl UnreplicatedBuilds {
-    /// The number of paths that are not with the team.
+    /// The number of paths that are not safely copied.
     pub fn paths(&self) -> u64 {
         self.only_here_paths
             .saturating_add(self.not_on_server_paths)

@@ -168,6 +168,10 @@ pub struct PrivatePathsQuery {
     /// it uses. Without them, the node takes the keys that the Nix of its own machine trusts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trusted_keys: Option<Vec<PublicKey>>,
+    /// The keys of the private caches that the client's machine uses, perhaps at other nodes. Counts only together
+    /// with `trusted_keys`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub private_keys: Vec<PublicKey>,
 }
 
 /// The response to a [`PrivatePathsQuery`].
@@ -193,6 +197,9 @@ pub struct PrivatePathsReport {
     /// The private paths that came without the signature of a private cache.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unsigned: Vec<StorePathHash>,
+    /// Whether the query had `private_keys`, and they were checked. An older node ignores them.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub has_checked_keys: bool,
 }
 
 /// An open push session. It ends by `DELETE`, or when unused for `push.session-idle`.

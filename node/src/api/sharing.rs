@@ -7,6 +7,8 @@
 //! GET  nix-store/paths                       -> [StorePath]         those that are offered, or would be (?builds=BOOL)
 //! GET  nix-store/missing                     -> [UnofferedReference]
 //! POST nix-store/private  [hash]             -> 204                 paths that go to a private cache; also for guests
+//! POST nix-store/private-keys  [PublicKey]   -> 204                 keys of private caches; also for guests
+//! GET  queue/stayed                          -> [hash]              builds that `--packages-only` has left out
 //! POST queue/reservations  PrivateBuildReservation -> 204                 also for guests
 //! ```
 
@@ -14,6 +16,9 @@ use attic_store::StorePath;
 use serde::{Deserialize, Serialize};
 
 use crate::api::diagnosis::PathOfferStatus;
+
+/// The most keys of other nodes' private caches that a node records, or takes in one query.
+pub const PRIVATE_KEYS_MAX: usize = 1024;
 
 /// What this node offers to members and takes from them. Byte counts are of plain NARs, over all runs of the node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -56,6 +61,9 @@ pub struct OwnStoreStatus {
     /// Why the node could not sign local builds.
     #[serde(default)]
     pub cannot_sign: Option<String>,
+    /// Whether `--packages-only` limits the shared builds.
+    #[serde(default)]
+    pub packages_only: bool,
 }
 
 impl OwnStoreStatus {

@@ -31,7 +31,21 @@ impl PrivateCacheId {
             id: Some(id),
         }
     }
+
+    /// Stands for all private caches of other teams. Only their keys are known, and no member may read them.
+    pub(crate) fn foreign() -> Self {
+        Self {
+            name: FOREIGN_NAME.parse().expect("a valid name"),
+            id: None,
+        }
+    }
+
+    pub(crate) fn is_foreign(&self) -> bool {
+        self.id.is_none() && self.name.as_str() == FOREIGN_NAME
+    }
 }
+
+const FOREIGN_NAME: &str = "caches-of-other-teams";
 
 /// What this node knows about a path's privacy.
 #[derive(Clone, Debug, Default)]

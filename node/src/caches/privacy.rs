@@ -69,15 +69,24 @@ impl PrivacyChecker {
 
     /// Takes a snapshot for checking a batch of this machine's paths.
     pub(crate) fn now(&self) -> PrivacySnapshot<'_> {
-        self.build_snapshot(|| trusted_keys(&self.nix_root))
+        self.build_snapshot(|| trusted_keys(&self.nix_root), &[])
     }
 
-    /// Takes a snapshot for checking the paths of another machine, whose Nix trusts these keys.
-    pub(crate) fn for_client(&self, trusted: &[PublicKey]) -> PrivacySnapshot<'_> {
-        self.build_snapshot(|| trusted.to_vec())
+    /// Takes a snapshot for checking the paths of another machine, whose Nix trusts the keys in `trusted`, and which
+    /// knows the keys in `private` to be those of private caches.
+    pub(crate) fn for_client(
+        &self,
+        trusted: &[PublicKey],
+        private: &[PublicKey],
+    ) -> PrivacySnapshot<'_> {
+        self.build_snapshot(|| trusted.to_vec(), private)
     }
 
-    fn build_snapshot(&self, trusted: impl FnOnce() -> Vec<PublicKey>) -> PrivacySnapshot<'_> {
+    fn build_snapshot(
+        &self,
+        trusted: impl FnOnce() -> Vec<PublicKey>,
+        foreign_keys: &[PublicKey],
+    ) -> PrivacySnapshot<'_> {
         // The counters are read first, so that a change during this call leads to a different version.
         let generation = self.publisher.caches.generation();
         let history = self.publisher.caches.private_history.len();
@@ -88,7 +97,7 @@ impl PrivacyChecker {
         // arrives in between would hide that they were incomplete.
         let awaits_key = link.is_some_and(|link| link.is_awaiting_read_key());
         let logged = link.map_or_else(Vec::new, |link| link.private_caches());
-        let keys = self.publisher.caches.private_keys(&logged);
+        let keys = self.publisher.caches.private_keys(&logged, foreign_keys);
         let mut unused_caches = self.tenant_caches(&caches, &logged);
         if !unused_caches.is_empty() {
             let trusted = trusted();
@@ -197,6 +206,7 @@ impl PrivacySnapshot<'_> {
     /// Decides to whom a Nix store may offer a path. Verifying a whole store's signatures would take minutes, so a
     /// matching key name suffices to make a path private. But a tenant may copy any key name, so her cache, if unused
     /// here, counts only with a verified signature. `info` is loaded for that only if such a cache has had the path.
+    /// Another team may copy a key name too, so a match with one of its keys is always verified.
     pub(crate) fn audience_by_key_names(
         &self,
         hash: &StorePathHash,
@@ -208,9 +218,13 @@ impl PrivacySnapshot<'_> {
         inputs.signed_by = self.caches_with_key(has_signed);
         let is_tenant_with_path = |cache: &PrivateCacheId| inputs.in_tenant_caches.contains(cache);
         let mut verified = Vec::new();
-        if inputs.signed_by.iter().any(is_tenant_with_path)
+        let is_foreign = inputs.signed_by.iter().any(PrivateCacheId::is_foreign);
+        if (is_foreign || inputs.signed_by.iter().any(is_tenant_with_path))
             && let Some(info) = info()
         {
+            if is_foreign {
+                return self.of_path(&info);
+            }
             verified = self.caches_with_key(|key| self.has_signed(key, &info));
         }
         inputs

@@ -28,6 +28,24 @@ impl CacheRegistry {
         self.private_history.remember(&private, contents)
     }
 
+    /// Records keys of private caches that this machine's Nix uses, and that this node may not know otherwise.
+    pub(crate) fn remember_foreign_keys(&self, keys: &[PublicKey]) -> Result<(), FileError> {
+        if keys.is_empty() {
+            return Ok(());
+        }
+        let contents = HistoryUpdate {
+            keys,
+            ..HistoryUpdate::default()
+        };
+        self.private_history
+            .remember(&PrivateCacheId::foreign(), contents)
+    }
+
+    pub(crate) fn count_foreign_keys(&self) -> usize {
+        let keys = self.private_history.keys();
+        keys.iter().filter(|(cache, _)| cache.is_foreign()).count()
+    }
+
     /// Whether the store may have paths of a private cache that are missing from the history, as after an upgrade.
     pub(crate) fn may_miss_stored_paths(&self, cache: &Cache) -> bool {
         cache
@@ -87,9 +105,13 @@ impl CacheRegistry {
     pub(super) fn private_keys(
         &self,
         logged: &[LoggedPrivateCache],
+        foreign_keys: &[PublicKey],
     ) -> Vec<(PrivateCacheId, PublicKey)> {
         let caches = self.snapshot();
         let mut keys = self.private_history.keys();
+        for key in foreign_keys {
+            keys.push((PrivateCacheId::foreign(), key.clone()));
+        }
         // The history lags a moment behind the logs, so their keys are added too.
         for entry in logged {
             for key in &entry.keys {
@@ -104,6 +126,14 @@ impl CacheRegistry {
                 for key in self.current_and_ended_keys(cache) {
                     keys.push((private.clone(), key));
                 }
+            }
+        }
+        // `use` records the keys of this node's own private caches too, whose readers are known.
+        let (foreign, mut keys): (Vec<_>, Vec<_>) =
+            keys.into_iter().partition(|(cache, _)| cache.is_foreign());
+        for (cache, key) in foreign {
+            if keys.iter().all(|(_, known)| *known != key) {
+                keys.push((cache, key));
             }
         }
         keys.sort_by(|(one, key), (other, next)| {

@@ -103,7 +103,10 @@ async fn authorize(server: AppState, mut request: Request, next: Next) -> Respon
 fn is_open_to_guests(server: &HttpServer, method: &Method, path: &str) -> bool {
     if method != Method::GET {
         // With these routes, a guest keeps its builds from being shared, or reserves them for its own push.
-        return matches!(path, "/nix-store/private" | "/queue/reservations");
+        return matches!(
+            path,
+            "/nix-store/private" | "/nix-store/private-keys" | "/queue/reservations"
+        );
     }
     let below = path.strip_prefix("/caches/");
     match below.and_then(|below| below.split_once('/')) {
@@ -134,7 +137,7 @@ fn check_caller(
         || matches!(caller, Caller::Token(token) if services.revocation_reason(token).is_none());
     let is_allowed = match path {
         // These routes show each caller only what it may see.
-        "/about" | "/pushes" => Some(true),
+        "/about" | "/advice" | "/pushes" => Some(true),
         // The handlers of these routes check the token's rights themselves.
         "/caches" | "/tokens/pull-only" => Some(has_token()),
         _ => has_right(server, caller, method, path),

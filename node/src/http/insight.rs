@@ -12,6 +12,7 @@ use axum::{Extension, Json, Router};
 use serde::Deserialize;
 
 use crate::api::GcReply;
+use crate::api::advice::PageAdvice;
 use crate::api::diagnosis::PathDiagnosis;
 use crate::api::failure::Failure;
 use crate::api::inspect::{
@@ -33,6 +34,7 @@ use crate::sys::task::blocking;
 pub(super) fn routes() -> Router<Arc<HttpServer>> {
     Router::new()
         .route("/about", get(about))
+        .route("/advice", get(async || Json(PageAdvice::new())))
         .route("/caches/{name}/sample", post(sample))
         .route("/caches/{name}/search", get(search))
         .route("/caches/{name}/paths/{hash}", get(report))

@@ -20,6 +20,7 @@ use serde::Deserialize;
 
 use crate::api::failure::Failure;
 use crate::api::own_builds::{ReplicationQuery, UnreplicatedBuilds};
+use crate::api::sharing::PRIVATE_KEYS_MAX;
 use crate::api::wire::{
     CHUNK_PROOF_LEN, IDS_MAX, encode_bitmap, parse_commit, parse_ids, parse_proofs,
 };
@@ -155,6 +156,11 @@ async fn query_private_paths(
 ) -> ApiResult<PrivatePathsReply> {
     let query: PrivatePathsQuery = server.read_json_within(request, body_max(&server)).await?;
     check_count("query", query.paths.len())?;
+    if query.private_keys.len() > PRIVATE_KEYS_MAX {
+        return Err(Failure::bad_request(format!(
+            "a query has at most {PRIVATE_KEYS_MAX} private keys"
+        )));
+    }
     check_push_right(&server, &caller, &query.cache)?;
     let Extension(caller) = caller;
     let report_unknown = query.report_unknown;

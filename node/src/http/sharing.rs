@@ -6,7 +6,7 @@ use std::fmt::Display;
 use std::io;
 use std::sync::Arc;
 
-use attic_store::{StorePath, StorePathHash};
+use attic_store::{PublicKey, StorePath, StorePathHash};
 use axum::extract::{RawQuery, Request};
 use axum::routing::{get, post};
 use axum::{Extension, Json, Router};
@@ -15,13 +15,14 @@ use hyper::StatusCode;
 use crate::api::ErrorKind;
 use crate::api::failure::Failure;
 use crate::api::sharing::{
-    PrivateBuildReservation, ShareChange, SharingStatus, UnofferedReference,
+    PRIVATE_KEYS_MAX, PrivateBuildReservation, ShareChange, SharingStatus, UnofferedReference,
 };
 use crate::auth::Caller;
 use crate::cluster::directory::events::ClusterEvent;
 use crate::http::request::{ApiResult, AppState};
 use crate::http::state::HttpServer;
 use crate::push_queue::reservations::ExecReservations;
+use crate::service::push::own_builds::find_kept_local;
 use crate::service::status::overview::redact_sharing;
 use crate::sys::task::blocking;
 
@@ -31,7 +32,9 @@ pub(super) fn routes() -> Router<Arc<HttpServer>> {
         .route("/nix-store/paths", get(offered_paths))
         .route("/nix-store/missing", get(missing_references))
         .route("/nix-store/private", post(remember_private))
+        .route("/nix-store/private-keys", post(remember_private_keys))
         .route("/queue/reservations", post(reserve))
+        .route("/queue/stayed", get(stayed))
 }
 
 /// Reserves builds for an `attic-node exec`, which runs a command and pushes what that builds to a private cache. Other
@@ -68,6 +71,28 @@ async fn remember_private(
         Ok(StatusCode::NO_CONTENT)
     })
     .await
+}
+
+/// Marks the paths that these keys have signed as private.
+async fn remember_private_keys(server: AppState, request: Request) -> Result<StatusCode, Failure> {
+    let keys: Vec<PublicKey> = server.read_json(request).await?;
+    blocking(move || {
+        let caches = &server.local.caches;
+        if caches.count_foreign_keys() + keys.len() > PRIVATE_KEYS_MAX {
+            return Err(conflict(format!(
+                "the node records at most {PRIVATE_KEYS_MAX} keys of private caches"
+            )));
+        }
+        caches
+            .remember_foreign_keys(&keys)
+            .map_err(Failure::internal)?;
+        Ok(StatusCode::NO_CONTENT)
+    })
+    .await
+}
+
+async fn stayed(server: AppState) -> Json<BTreeSet<StorePathHash>> {
+    Json(blocking(move || find_kept_local(&server.services)).await)
 }
 
 async fn show(server: AppState, caller: Extension<Caller>) -> Json<SharingStatus> {

@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 
 use crate::caches::CacheRegistry;
 use crate::nix_store::LocalNixStore;
-use crate::nix_store::push_policy::local_builds::is_packages_only;
 use crate::nix_store::scan::OfferedBuildTracker;
 use crate::nix_store::shared_builds::BadInputsVersion;
 
@@ -24,7 +23,7 @@ impl LocalNixStore {
             && let Some(id) = cache.settings.shared_as
         {
             let inputs = BadInputsVersion::new(&self.privacy.now(), id);
-            let version = Some((inputs, is_packages_only(&self.builds.queue)));
+            let version = Some((inputs, self.builds.is_packages_only()));
             // The results are void if a path may have become private or *quarantined* (removed as bad), or if the push
             // option `--packages-only`, which sends only builds from source code, has changed.
             if count.version != version {

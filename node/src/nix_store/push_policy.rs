@@ -18,5 +18,6 @@ pub mod inputs;
 pub mod kind;
 pub mod local_builds;
 mod package;
+pub mod packages_only;
 pub mod rebuilt;
 pub mod rules;

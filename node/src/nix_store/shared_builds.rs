@@ -12,16 +12,22 @@ use parking_lot::Mutex;
 
 use crate::caches::Cache;
 use crate::caches::privacy::{PrivacySnapshot, PrivacyVersion};
+use crate::config::Config;
 use crate::data_dir::DataDir;
 use crate::nix_store::catalog::ValidPathCatalog;
 use crate::nix_store::entry::FullCatalogEntry;
-use crate::nix_store::push_policy::local_builds::{BuildEvaluator, DeliveryRoute, evaluate_kind};
+use crate::nix_store::push_policy::local_builds::{
+    BuildEvaluator, DeliveryRoute, evaluate_kind, queue_target,
+};
+use crate::nix_store::push_policy::packages_only;
 use crate::nix_store::push_policy::rules::{OmissionReason, PushAction};
 use crate::nix_store::reader::NixStoreReader;
 
 pub(super) struct SharedBuildFilter {
-    /// The directory of the push queue, which records whether pushes use `--packages-only`.
     pub(super) queue: PathBuf,
+    is_service: bool,
+    /// Overrides the machine's `--packages-only`, for the preview of an `install`.
+    planned_packages_only: Option<bool>,
     clean_builds: Mutex<SafeInputBuildCache>,
 }
 
@@ -54,11 +60,22 @@ impl BadInputsVersion {
 }
 
 impl SharedBuildFilter {
-    pub(super) fn new(data: &DataDir) -> Self {
+    pub(super) fn new(config: &Config, planned_packages_only: Option<bool>) -> Self {
         Self {
-            queue: data.queue(),
+            queue: DataDir::new(&config.data_dir).queue(),
+            is_service: config.is_system_service(),
+            planned_packages_only,
             clean_builds: Mutex::default(),
         }
+    }
+
+    pub(super) fn is_packages_only(&self) -> bool {
+        let mut setting = self.planned_packages_only;
+        if self.is_service {
+            setting = setting.or_else(packages_only::of_service);
+        }
+        setting
+            .unwrap_or_else(|| queue_target(&self.queue).is_some_and(|target| target.packages_only))
     }
 
     /// Whether a push would leave the build out because of its kind. A build that is not a package may be sent only as
@@ -83,7 +100,7 @@ impl SharedBuildFilter {
         while let Some(details) = todo.pop() {
             let valid = details.to_valid().ok_or(io::ErrorKind::InvalidData)?;
             let path = valid.info.path.clone();
-            match evaluate_kind(catalog, &self.queue, valid)? {
+            match evaluate_kind(catalog, self.is_packages_only(), valid)? {
                 PushAction::Send
                     if details.entry.path == build.entry.path || is_offered(&details) =>
                 {
@@ -134,6 +151,7 @@ impl SharedBuildFilter {
             privacy,
             cache,
             queue: &self.queue,
+            packages_only: self.is_packages_only(),
             route: DeliveryRoute::SharedStore,
         };
         let decision = evaluator.evaluate(catalog, valid);

@@ -13,18 +13,25 @@ pub(super) fn open_todays(dir: &Path, now: u64) -> io::Result<File> {
 
 /// Lists the files of the last seven days, and deletes the older ones.
 pub(super) fn prune_and_list(dir: &Path, now: u64) -> Vec<PathBuf> {
-    let mut files = Vec::new();
+    let (recent, old) = split_by_age(dir, now);
+    for file in old {
+        let _ = fs::remove_file(file);
+    }
+    recent
+}
+
+/// Returns the files of the last seven days, and the older ones.
+pub(super) fn split_by_age(dir: &Path, now: u64) -> (Vec<PathBuf>, Vec<PathBuf>) {
+    let mut recent = Vec::new();
+    let mut old = Vec::new();
     for file in fs::read_dir(dir).into_iter().flatten().flatten() {
-        let Ok(day) = file.file_name().to_string_lossy().parse::<u64>() else {
-            continue;
-        };
-        if day.abs_diff(now / DAY) > DAYS_KEPT {
-            let _ = fs::remove_file(file.path());
-        } else {
-            files.push(file.path());
+        match file.file_name().to_string_lossy().parse::<u64>() {
+            Ok(day) if day.abs_diff(now / DAY) > DAYS_KEPT => old.push(file.path()),
+            Ok(_) => recent.push(file.path()),
+            Err(_) => {}
         }
     }
-    files
+    (recent, old)
 }
 
 pub(super) const DAY: u64 = 86_400;

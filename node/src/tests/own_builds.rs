@@ -1,4 +1,4 @@
-//! Tests how `status` reports whether a member's builds are "with the team": safe without the machine that pushed.
+//! Tests how `status` reports whether a member's builds are safely copied: safe without the machine that pushed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -52,7 +52,7 @@ async fn many_paths_are_estimated_until_each_is_with_the_team() {
     assert!((100_000..120_000).contains(&builds.only_here_bytes));
 
     let server = TestMember::boot(server).await;
-    until("all to be with the team", || {
+    until("all to be safely copied", || {
         own_builds_status(&laptop) == Some(UnreplicatedBuilds::default())
     })
     .await;
@@ -144,7 +144,7 @@ async fn a_colleagues_copy_does_not_end_the_wait_for_a_server_that_is_copying() 
     .await;
 
     drop(busy);
-    until("it to be with the team", || {
+    until("it to be safely copied", || {
         own_builds_status(&laptop) == Some(UnreplicatedBuilds::default())
     })
     .await;
@@ -201,7 +201,7 @@ async fn many_paths_with_all_their_copies_are_estimated_until_the_server_is_back
     .await;
 
     let server = TestMember::boot(server).await;
-    until("all to be with the team", || {
+    until("all to be safely copied", || {
         own_builds_status(&laptop) == Some(UnreplicatedBuilds::default())
     })
     .await;

@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use attic_node_core::api::advice;
 use clap::Command;
 use testnet::program;
 use testnet::sys::temp_dir;
@@ -155,18 +156,16 @@ fn the_recipe_for_an_office_is_the_same_everywhere() {
     let unwrapped = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");
     let read = |file| unwrapped(&fs::read_to_string(repository(file)).unwrap());
     let recipe = recipe();
-    let tutorial = read("docs/tutorial.md");
-    let trust = tutorial
-        .split("**")
-        .find(|text| text.starts_with("A laptop shares"))
-        .unwrap();
+    assert_eq!(recipe.trim(), advice::office_commands());
+    let trust = &format!("{} {}", advice::WHAT_LEAVES, advice::TRUST);
     let help = unwrapped(&attic_node_cli::command().render_help().to_string());
-    for text in [help, read("README.md"), read("node/src/http/page/setup.js")] {
+    for text in [help, read("docs/tutorial.md")] {
         assert!(
             text.contains(&unwrapped(&recipe)) && text.contains(trust),
             "{text}"
         );
     }
+    assert!(read("README.md").contains(&unwrapped(&recipe)));
 
     // The module takes the place of `install`.
     let nixos = read("docs/guides/nixos.md");

@@ -6,6 +6,7 @@ mod generated;
 mod health;
 mod holds;
 mod inputs;
+mod other_teams;
 mod packages;
 mod shells;
 mod tooling;

@@ -27,7 +27,7 @@ pub(super) fn summarize<'a>(ui: &Ui, snapshot: &'a StatusSnapshot) -> StatusScre
     }
     if status.stayed_builds > 0 {
         let line = show::own_builds::stayed_line(status.stayed_builds);
-        fields.push(("Stayed here", line));
+        fields.push(("Stayed here", ui.advice(&line)));
     }
     if let Some(savings) = &status.savings {
         fields.push(("Saved", show::savings::line(savings)));

@@ -7,6 +7,8 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use attic_node_core::nix_store::push_policy::packages_only;
+
 use crate::machine::config_text::with_setting;
 use crate::machine::hook::{self, HookKindConstants};
 use crate::machine::job_log;
@@ -50,6 +52,16 @@ pub(super) fn set_up(
     }
     // Any step so far has changed the configuration, program or account, so the services must restart.
     let needs_restart = !steps.is_empty();
+    // The node reads this file whenever it needs it.
+    if let Some(is_on) = desired.packages_only
+        && current.packages_only != Some(is_on)
+    {
+        steps.push(SetupStep::write(
+            packages_only::FILE,
+            format!("{is_on}\n"),
+            0o644,
+        ));
+    }
     // Starting the node starts the pusher too, so the pusher is stopped or rewritten first. `pusher` is its cache.
     if current.pusher.is_some() && desired.pusher.is_none() {
         steps.extend(units.stop(&PUSHER));
@@ -109,6 +121,13 @@ pub(super) fn take_down(
             }
             Some(ServiceGoal::Updated) | None => {}
         }
+    }
+    // The choice to share builds is part of the node's data, so its limit stays for as long as that does.
+    if desired.service == Some(ServiceGoal::Purged) && current.packages_only.is_some() {
+        steps.push(SetupStep::Remove(packages_only::FILE.into()));
+        steps.push(SetupStep::RemoveIfEmpty(
+            Path::new(CONFIG).with_file_name(""),
+        ));
     }
     if matches!(
         desired.service,

@@ -72,7 +72,7 @@ impl ClusterContext {
         hashes: &[StorePathHash],
     ) -> Option<PrivatePathsAndKeys> {
         // `&[]` leaves out the caches of tenants (outsiders). A member that uses one reads its records itself.
-        let snapshot = self.local.privacy.for_client(&[]);
+        let snapshot = self.local.privacy.for_client(&[], &[]);
         // Without the member's certificate, the reply would wrongly say that nothing is private.
         let are_rights_known = self.view.member(member).is_some();
         if !are_rights_known || self.view.sync_state() == LogSyncState::CatchingUp {

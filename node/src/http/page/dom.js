@@ -144,17 +144,18 @@ export function modal(heading, ...children) {
 }
 
 /**
- * A button that asks before it acts.
+ * A button that asks before it acts. `warnings` loads further effects for the question.
  * @param {string} verb @param {string} object @param {string} effect @param {() => unknown} action
+ * @param {() => Promise<Child[]>} warnings
  */
-export function dangerous(verb, object, effect, action) {
+export function dangerous(verb, object, effect, action, warnings = async () => []) {
   const name = `${verb} ${object}`;
-  return button(verb, () => {
+  return button(verb, async () => {
     const confirm = () => {
       dialog.close();
       return action();
     };
-    const dialog = modal(`${name}?`, note(effect), h("div", { class: "row" },
+    const dialog = modal(`${name}?`, note(effect), ...await warnings(), h("div", { class: "row" },
       button("Cancel", () => dialog.close()),
       button(`Yes, ${verb.toLowerCase()}`, confirm, { class: "error" })));
   }, { class: "error", "aria-label": name });

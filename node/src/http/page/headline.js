@@ -1,4 +1,4 @@
-// The top of the overview: the machines that need attention, whether builds are with the team, and the work
+// The top of the overview: the machines that need attention, whether builds are safely copied, and the work
 // that the cache has saved.
 
 import { call } from "./api.js";
@@ -69,11 +69,11 @@ export async function headline() {
   const builds = all.flatMap(({ whose, own_builds }) => ownBuilds(whose, own_builds));
   const done = all.filter(({ whose, own_builds }) => own_builds && ownBuilds(whose, own_builds).length === 0);
   if (done.length > 0) {
-    builds.push(h("p", {}, `Builds of ${done.map(({ whose }) => whose).join(", ")}: all that were pushed are with the team.`));
+    builds.push(h("p", {}, `Builds of ${done.map(({ whose }) => whose).join(", ")}: nothing waits to be copied.`));
   }
   return [
     ...troubles(peers),
     h("section", { class: "headline" }, h("h2", {}, "Saved in the last seven days"), ...savings(all.map((one) => one.savings), silent)),
-    ...(builds.length > 0 ? [card("With the team", ...builds)] : []),
+    ...(builds.length > 0 ? [card("Copies of builds", ...builds)] : []),
   ];
 }

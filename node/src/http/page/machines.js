@@ -133,7 +133,7 @@ function invitation(about) {
   const [read, write] = [select(["all caches", ...names]), select(["no cache", ...names])];
   const result = h("div", { role: "status" });
   const invite = async () => {
-    const { ticket } = await call("POST cluster/invites", [], {
+    const { install_command } = await call("POST cluster/invites", [], {
       role: "member",
       read: [read.selectedIndex ? read.value : "*"],
       write: write.selectedIndex ? [write.value] : [],
@@ -142,7 +142,7 @@ function invitation(about) {
     });
     update(result,
       prose("Run this on the new machine within 7 days, in a network from which it reaches this one. It works once; treat it like a password."),
-      snippet(`sudo attic-node install ${ticket}`),
+      snippet(install_command),
       !about.service && prose("For a node in the foreground, run `attic-node join TICKET` instead."));
   };
   return card("Invite a machine", form([field("It may read", read), field("It may push to", write)], "Make a ticket", invite), result,

@@ -121,6 +121,12 @@ function details(about, cache, path) {
     location.hash = "paths";
     announce("Deleted.");
   };
+  const neededBy = async () => {
+    const { needed_by = [] } = await call("POST caches/*/remove", [cache.name], { paths: [hash], dry_run: true });
+    if (needed_by.length === 0) return [];
+    const advice = await call("GET advice");
+    return [h("p", {}, advice.needed_paths), h("ul", {}, ...needed_by.map((path) => h("li", {}, path)))];
+  };
   /** @type {ReturnType<typeof live>} */
   const region = live(0, async () => {
     const report = await call("GET caches/*/paths/*", [cache.name, hash]);
@@ -133,7 +139,7 @@ function details(about, cache, path) {
         h("p", {}, isCached
           ? stored(report)
           : "Members fetch it from this machine's Nix store. The cache has no copy until it is pushed."),
-        isCached && Boolean(cache.rights.d) && dangerous("Delete", report.path, "It leaves this cache on all machines. A new push restores it.", remove)),
+        isCached && Boolean(cache.rights.d) && dangerous("Delete", report.path, "It leaves this cache on all machines. A new push restores it.", remove, neededBy)),
       isCached && lifetime(cache.name, report),
       isCached && about.admin && pins(cache.name, report, () => region.reload()),
       card("Closure, largest first",

@@ -1,6 +1,7 @@
 // How to make Nix use a cache: by the service, or by hand, with the address at which this visitor reached the node.
 
-import { button, card, h, note, prose, snippet, title } from "./dom.js";
+import { call } from "./api.js";
+import { button, card, h, live, note, prose, snippet, title } from "./dom.js";
 import { asAdmin } from "./words.js";
 
 /** The name of a key may hold any visible character. @param {string} text */
@@ -26,9 +27,9 @@ function platforms(url, keys) {
   };
 }
 
-/** @param {CacheView} cache */
-function byHand(cache) {
-  const url = new URL(cache.name, location.href);
+/** @param {About} about @param {CacheView} cache */
+function byHand(about, cache) {
+  const url = new URL(cache.name, (isHere() && about.public_url) || location.href);
   const panel = h("div");
   /** @type {HTMLButtonElement[]} */
   const choices = [];
@@ -51,21 +52,26 @@ function byHand(cache) {
 /** Whether the visitor is on the node's machine. */
 const isHere = () => /^(localhost|127(\.\d+){3}|\[::1\])$/.test(location.hostname);
 
-/** @param {CacheView} cache */
-function byService(cache) {
+/** Whether the visitor knows only an address that other machines cannot reach. @param {About} about */
+const isLoopbackOnly = (about) => isHere() && !about.public_url;
+
+/** @param {About} about @param {Advice} advice @param {CacheView} cache */
+function fetching(about, advice, cache) {
+  const unreachable = isLoopbackOnly(about) && prose(advice.loopback_address);
+  if (!about.service) return h("div", {}, byHand(about, cache), unreachable);
   return h("div", {},
     prose("On this node's machine, and on members that have this cache, the service keeps Nix's keys up to date. " +
       "`attic-node doctor` shows whether Nix uses the cache there. If it does not:"),
     snippet(`sudo attic-node use ${cache.name} --system`),
-    prose("With the module for NixOS or nix-darwin, add the cache to `services.attic-node.followCaches` instead."),
-    h("details", isHere() ? {} : { open: "" }, h("summary", {}, "Other machines"), byHand(cache)));
+    prose(`With the module for NixOS or nix-darwin, ${cache.public ? advice.module_for_public_cache : advice.module_for_private_cache}.`),
+    h("details", isHere() ? {} : { open: "" }, h("summary", {}, "Other machines"), unreachable || byHand(about, cache)));
 }
 
 /** @param {About} about @param {CacheView} cache */
 function pushing(about, cache) {
   if (isHere()) {
     return [
-      prose("`attic-node status` tells whether this machine's builds are with the team. To push a result by hand:"),
+      prose("`attic-node status` tells whether this machine's builds are safely copied to others. To push a result by hand:"),
       snippet(`${asAdmin(about)} push ${cache.name} ./result`),
     ];
   }
@@ -75,18 +81,12 @@ function pushing(about, cache) {
   ];
 }
 
-const RECIPE = `# on the machine that stays on
-sudo attic-node install --share-store --push main --packages-only --build-once --copies all
-sudo attic-node cache configure main --retention-period 30d
-sudo attic-node invite --write main --uses 10
-# on each laptop, with the ticket that invite has printed
-sudo attic-node install TICKET --share-store --push main --packages-only --build-once --size-cap 50GiB`;
-
-const office = () => card("Set up an office",
-  prose("The other machines get each new build, and the packages that cache.nixos.org has signed. " +
+/** @param {Advice} advice */
+const office = (advice) => card("Set up an office",
+  prose("The other machines get each new build, and the programs that cache.nixos.org has signed. " +
     "Builds are there while their laptop is off, and expire after 30 days without use."),
-  snippet(RECIPE),
-  prose("A laptop shares downloads, what it builds from a `src`, and whatever those refer to. A secret inside a package or a download, or in a folder that a package copies, is published. Members learn which programs the others have, and anybody who can use Nix on one member can run code on all the others."));
+  prose(`${advice.what_leaves} ${advice.trust}`),
+  snippet(advice.office_commands));
 
 /**
  * A tenant's cache is offered only to her, and on its own page.
@@ -105,8 +105,13 @@ export function setup(about) {
   return [
     title("Use this Nix cache"),
     note("Nix downloads from here what your colleagues have built already."),
-    ...caches.map((cache) => card(`Fetch from “${cache.name}”`, about.service ? byService(cache) : byHand(cache))),
-    card("Push your builds", ...pushing(about, caches[0])),
-    !about.service && !about.in_cluster && office(),
+    live(0, async () => {
+      const advice = await call("GET advice", [], undefined, null);
+      return [
+        ...caches.map((cache) => card(`Fetch from “${cache.name}”`, fetching(about, advice, cache))),
+        card("Push your builds", ...pushing(about, caches[0])),
+        !about.service && !about.in_cluster && office(advice),
+      ];
+    }),
   ];
 }

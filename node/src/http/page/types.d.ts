@@ -27,8 +27,19 @@ interface CacheView {
   rights: Rights;
 }
 
+interface Advice {
+  office_commands: string;
+  what_leaves: string;
+  trust: string;
+  loopback_address: string;
+  needed_paths: string;
+  module_for_public_cache: string;
+  module_for_private_cache: string;
+}
+
 interface About {
   version: string;
+  public_url: string | null;
   admin: boolean;
   service: boolean;
   in_cluster?: boolean;
@@ -122,6 +133,7 @@ interface Token {
 
 interface Answers {
   "GET about": About;
+  "GET advice": Advice;
   "GET status?recent=true": Status;
   "GET traffic": { start: number; sent: Record<Source, number> }[];
   "GET usage": { caches: { name: string; paths: number; file_bytes: number }[] };
@@ -133,7 +145,7 @@ interface Answers {
   "DELETE peers/*/admin": RightsReply;
   "PATCH peers/*/rights": RightsReply;
   "POST peers/*/revoke": { caches?: string[]; keys_to_rotate?: string[]; open_tickets?: string[]; was_admin?: boolean };
-  "POST cluster/invites": { ticket: string };
+  "POST cluster/invites": { install_command: string };
   "GET cluster/tickets": { id: string; uses_left?: number; role: string; read: string[]; write: string[]; expires: number; withdrawn: boolean }[];
   "GET tokens": Token[];
   "POST tokens": { token: string };
@@ -142,5 +154,5 @@ interface Answers {
   "GET caches/*/paths/*": PathReport;
   "PUT caches/*/pins/*": unknown;
   "DELETE caches/*/pins/*": null;
-  "POST caches/*/remove": { pinned: { pin: string }[] };
+  "POST caches/*/remove": { pinned: { pin: string }[]; needed_by?: string[] };
 }

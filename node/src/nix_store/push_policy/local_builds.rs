@@ -32,6 +32,7 @@ pub(crate) struct BuildEvaluator<'a> {
     pub(crate) cache: &'a Cache,
     /// The directory of the service's queue.
     pub(crate) queue: &'a Path,
+    pub(crate) packages_only: bool,
     pub(crate) route: DeliveryRoute,
 }
 
@@ -46,7 +47,7 @@ impl BuildEvaluator<'_> {
         let upstream = UpstreamKeys::all_for_cache(&self.cache.view()).with_public(public_keys);
         let push = PushOptions {
             is_public: self.cache.settings.public,
-            ..push_options(self.queue)
+            ..push_options(self.packages_only)
         };
         let mut gatherer = AttributeGatherer::new(queued(build), push, upstream);
         if self.route == DeliveryRoute::Queue {
@@ -105,11 +106,14 @@ impl BuildEvaluator<'_> {
 /// Decides by the kind of the build alone, which takes far less time than following its inputs.
 pub(crate) fn evaluate_kind<S: NixStoreReader>(
     store: &S,
-    queue: &Path,
+    packages_only: bool,
     build: ValidPath,
 ) -> Result<PushAction, S::Error> {
-    let mut gatherer =
-        AttributeGatherer::new(queued(build), push_options(queue), UpstreamKeys::default());
+    let mut gatherer = AttributeGatherer::new(
+        queued(build),
+        push_options(packages_only),
+        UpstreamKeys::default(),
+    );
     gatherer.finish(store)?;
     Ok(gatherer.decide()[0].action)
 }
@@ -119,17 +123,12 @@ pub fn queue_target(queue: &Path) -> Option<QueuePushTarget> {
     serde_json::from_slice(&fs::read(queue.join(TARGET_FILE)).ok()?).ok()
 }
 
-/// Whether that process had `--packages-only`, which sends only downloads and builds from source code.
-pub(crate) fn is_packages_only(queue: &Path) -> bool {
-    queue_target(queue).is_some_and(|target| target.packages_only)
-}
-
 /// The options of the queue's service, for a public cache, to which the strictest rules apply.
-fn push_options(queue: &Path) -> PushOptions {
+fn push_options(packages_only: bool) -> PushOptions {
     PushOptions {
         command: PushTrigger::Queue,
         is_public: true,
-        packages_only: is_packages_only(queue),
+        packages_only,
     }
 }
 

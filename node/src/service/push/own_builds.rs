@@ -172,14 +172,14 @@ pub(crate) fn read_queue(services: &Services) -> Arc<QueueHealth> {
     if is_left_over { Arc::default() } else { queue }
 }
 
-/// Counts the recent builds that `--packages-only` has left out, and that no push has sent since.
-pub(crate) fn count_kept_local(services: &Services) -> u64 {
+/// Returns the recent builds that `--packages-only` has left out, and that no push has sent since.
+pub(crate) fn find_kept_local(services: &Services) -> BTreeSet<StorePathHash> {
     let local = &services.local;
     let mut builds = kept_local::read(&local.data.queue(), unix_now());
     for cache in local.caches.snapshot().values() {
-        builds.retain(|build| !matches!(local.store.path(&cache.name, build), Ok(Some(_))));
+        builds.retain(|build, _| !matches!(local.store.path(&cache.name, build), Ok(Some(_))));
     }
-    builds.len() as u64
+    builds.into_keys().collect()
 }
 
 /// Returns the cache and the filter with which the queue is pushed, or `None` until a process has pushed from it.

@@ -84,14 +84,17 @@ fn build_report(
 ) -> PrivatePathsReport {
     let privacy = &services.local.privacy;
     let snapshot = match &query.trusted_keys {
-        Some(keys) => privacy.for_client(keys),
+        Some(keys) => privacy.for_client(keys, &query.private_keys),
         None => privacy.now(),
     };
     let mut private_caches = BTreeMap::<StorePathHash, Vec<PrivateCacheId>>::new();
     for (hash, cache) in reported.iter().flat_map(|reported| &reported.paths) {
         private_caches.entry(*hash).or_default().push(cache.clone());
     }
-    let mut report = PrivatePathsReport::default();
+    let mut report = PrivatePathsReport {
+        has_checked_keys: query.trusted_keys.is_some() && !query.private_keys.is_empty(),
+        ..PrivatePathsReport::default()
+    };
     for info in &query.paths {
         let hash = *info.path.hash();
         let mut evidence = snapshot.inputs(info);

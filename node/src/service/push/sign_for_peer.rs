@@ -184,7 +184,7 @@ fn refuse_private(
     let context = &cluster.context;
     // `&[]` stands for the keys that the job's Nix trusts. They tell which outsiders' caches it uses, and only the job
     // knows them. `stored_in` lists the private caches that have the path, and the *audience* is who may see it.
-    let mut inputs = context.local.privacy.for_client(&[]).inputs(info);
+    let mut inputs = context.local.privacy.for_client(&[], &[]).inputs(info);
     inputs
         .stored_in
         .retain(|private| context.may_read(job, private));

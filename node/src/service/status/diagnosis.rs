@@ -17,7 +17,6 @@ use crate::auth::Caller;
 use crate::caches::Cache;
 use crate::cluster::network::nix_store_query::{NixStoreQuery, NixStoreReply};
 use crate::metrics::Origin;
-use crate::nix_store::push_policy::local_builds::is_packages_only;
 use crate::push_queue::kept_local;
 use crate::resolve::{Miss, OwnNixStoreUse};
 use crate::service::Services;
@@ -113,14 +112,16 @@ pub(crate) async fn diagnose(
         diagnosis.removed = reason.is_some();
         diagnosis.expired = reason.map(|reason| reason == RemovalReason::Expired);
         diagnosis.quarantined = reason == Some(RemovalReason::Quarantine);
-        let queue = services.local.data.queue();
         // `--packages-only` makes automatic pushes skip some builds. Only the admin may learn which were skipped here.
         let is_admin = *caller == Caller::Admin;
-        diagnosis.packages_only = blocking(move || {
-            is_packages_only(&queue)
-                || (is_admin && kept_local::read(&queue, unix_now()).contains(&hash))
-        })
-        .await;
+        diagnosis.packages_only = services
+            .blocking(move |services| {
+                let local = &services.local;
+                local.nix_store.is_packages_only()
+                    || (is_admin
+                        && kept_local::read(&local.data.queue(), unix_now()).contains_key(&hash))
+            })
+            .await;
     }
     Ok(diagnosis)
 }

@@ -32,7 +32,7 @@ use crate::prerequisites::{bucket_key_fault, unmet_prerequisites};
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::service::keyless::leaking_members;
-use crate::service::push::own_builds::count_kept_local;
+use crate::service::push::own_builds::find_kept_local;
 use crate::service::push::servers::SERVER_WAIT;
 use crate::service::state::probes::{BUCKET_TIMEOUT, ProbeFreshness};
 use crate::service::status::health;
@@ -103,7 +103,7 @@ pub(crate) async fn node_status(services: &Arc<Services>, freshness: ProbeFreshn
         dropped_builds: stalls.dropped,
         // These builds were not pushed, because `--packages-only` left them out.
         stayed_builds: services
-            .blocking(|services| count_kept_local(services))
+            .blocking(|services| find_kept_local(services).len() as u64)
             .await,
     };
     let mut problems = health::find_problems(&status, &peers, &gc, unix_now());

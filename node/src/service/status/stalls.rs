@@ -158,9 +158,9 @@ fn reserved_builds_problem(builds: u64) -> Option<Problem> {
         return None;
     }
     Some(Notice.of(
-        format!("Builds were left to an `exec` for a private cache in the last seven days, and are not in one: {builds}"),
+        format!("Builds were left to an `exec` for a private cache in the last seven days, and no cache of this node has them: {builds}"),
         "",
-        "The service does not push them. If nobody ran one, another user has reserved them: send yours with `attic-node push CACHE PATH`.",
+        "The service does not push them, which is right if the `exec` pushed to another node. If nobody ran one, another user has reserved them: send yours with `attic-node push CACHE PATH`.",
     ))
 }
 

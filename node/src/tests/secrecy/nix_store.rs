@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use attic_store::StorePathHash;
+use attic_store::{SecretKey, StorePathHash};
 use serde_json::json;
 
 use super::builder::{FakeNixStore, LONG_DEADLINE};
@@ -107,6 +107,36 @@ async fn a_public_cache_responds_the_same_with_and_without_builds_that_copy_a_pr
     builder.await_offer_at(&reader, 3).await;
     assert_eq!(all_responses().await, before);
     assert_eq!(reader.get_narinfo(open_app).await.status(), 200);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_a_valid_signature_of_another_teams_private_cache_keeps_builds_from_being_shared() {
+    let builder = FakeNixStore::new();
+    let founder = &builder.start().await;
+    let reader = TestMember::with(&[LONG_DEADLINE]).await;
+    founder.admit(&reader, "*", &[]).await;
+    let [customer, namesake] = [1, 2].map(|seed| SecretKey::generate("acme", [seed; 32]).unwrap());
+    let keys = [customer.public()];
+    founder
+        .cluster()
+        .context
+        .local
+        .caches
+        .remember_foreign_keys(&keys)
+        .unwrap();
+    let [library, linked, other] =
+        [11, 12, 13].map(|number| StorePathHash::from_bytes([number; 20]));
+    builder.sign(
+        &mut builder.build(library, &PrivateFixture::contents()),
+        &customer,
+    );
+    builder.build(linked, &PrivateFixture::contents());
+    builder.derive(linked, library);
+    builder.sign(&mut builder.build(other, b"open"), &namesake);
+    builder.await_offer_at(&reader, 2).await;
+    for (path, status) in [(library, 404), (linked, 404), (other, 200)] {
+        assert_eq!(reader.get_narinfo(path).await.status(), status, "{path}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

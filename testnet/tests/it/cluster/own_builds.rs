@@ -1,4 +1,4 @@
-//! Tests that a member reports whether its builds are safe without it ("with the team"), and can wait for that.
+//! Tests that a member reports whether its builds are safe without it, and can wait for that.
 
 use testnet::cluster::ProcessCluster;
 use testnet::nix::random_path;
@@ -32,11 +32,11 @@ fn a_push_says_that_it_is_only_here_or_waits_for_a_copy() {
     assert_eq!(laptop.metric("attic_node_push_only_here_paths"), Some(1.0));
     laptop
         .run(&["doctor", &path])
-        .prints("own-pushed is not with the team yet");
+        .prints("own-pushed is not safely copied yet");
     let wait = ["push", "main", &path, "--wait=copied", "--wait-timeout=2s"];
     let waited = run_on_terminal(&laptop.cli().command(&wait))
         .exits_with(1)
-        .prints("not with the team within the time given");
+        .prints("not safely copied within the time given");
     assert!(!waited.stdout.contains("left)"), "{waited}");
 
     queue_build(laptop, "own-queued");
@@ -49,7 +49,7 @@ fn a_push_says_that_it_is_only_here_or_waits_for_a_copy() {
     assert_eq!(cluster[0].usage().caches[0].paths, 2);
     cluster[1]
         .run_ok(&["status"])
-        .prints("Own builds: all that were pushed are with the team");
+        .prints("Own builds: nothing waits to be copied");
     let again = cluster[1].push(&[&path]).succeeds();
     assert!(!again.stderr.contains("only here"), "{again}");
     until("the administrator to hear of it", || {
@@ -80,7 +80,7 @@ fn a_wait_ends_with_a_colleagues_copy_and_a_warning_while_the_server_is_off() {
     let reason = "1 path not on a server yet: nas is off";
     for wait in [&["push", "main", &path][..], &["queue", "flush", "main"]] {
         let waited = cluster[laptop].run_ok(&[wait, &["--wait=copied"]].concat());
-        assert!(!waited.stderr.contains("with the team"), "{waited}");
+        assert!(!waited.stderr.contains("safely copied"), "{waited}");
         waited
             .prints("warning: another member has a copy")
             .prints(reason);
@@ -105,7 +105,7 @@ fn a_wait_ends_with_a_colleagues_copy_and_a_warning_while_the_server_is_off() {
     cluster[laptop]
         .push(&[&path, "--wait=copied"])
         .succeeds()
-        .prints("The paths are with the team");
+        .prints("The paths are safely copied");
     assert_eq!(cluster[server].usage().caches[0].paths, 1);
 }
 

@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
+use attic_node_core::api::advice;
 use serde_json::Value;
+use tempfile::TempDir;
 use testnet::browser::ChromiumTab;
 use testnet::cluster::{ProcessCluster, SwitchedNetwork};
 use testnet::http::Request;
@@ -16,20 +18,27 @@ use testnet::sys::{hash_part, temp_dir};
 use testnet::upload::SyntheticUpload;
 
 use crate::cluster::claims::await_claim;
+use crate::inspect::library_and_app;
 use crate::sharing::LONG_DEADLINE;
 
 pub(crate) fn picture(browser: &ChromiumTab, name: &str) {
     browser.save_screenshots(&Path::new(env!("CARGO_TARGET_TMPDIR")).join("page"), name);
 }
 
-#[test]
-fn the_page_of_a_service_does_not_advise_its_machine_to_pin_keys() {
+/// A node with a socket for guests takes itself for its machine's service.
+fn start_service() -> (TestNode, TempDir, SwitchedNetwork) {
     let dir = temp_dir();
     let socket = dir.path().join("guest.sock").display().to_string();
     let mut network = SwitchedNetwork::new();
     let host = network.add_host();
     let variables = [("ATTIC_NODE_HTTP_GUEST_SOCKET", socket.as_str())];
     let node = TestNode::on_host(network.netns(host), "", &variables);
+    (node, dir, network)
+}
+
+#[test]
+fn the_page_of_a_service_does_not_advise_its_machine_to_pin_keys() {
+    let (node, _dir, _network) = start_service();
     let browser = ChromiumTab::start(node.netns());
     browser.open(&format!("http://localhost:{}", node.address().port()));
     browser.wait_for_text("sudo cat /var/lib/attic-node/admin-token");
@@ -41,6 +50,37 @@ fn the_page_of_a_service_does_not_advise_its_machine_to_pin_keys() {
         text.contains("attic-node status") && !text.contains("for a token"),
         "{text}"
     );
+}
+
+#[test]
+fn the_page_gives_the_advice_of_the_command_line() {
+    let (node, _dir, _network) = start_service();
+    node.run_ok(&["cache", "create", "team", "--private"]);
+    let (library, app) = library_and_app("advice");
+    node.push(&[&app]).succeeds();
+    let browser = ChromiumTab::start(node.netns());
+    let page = format!("http://localhost:{}", node.address().port());
+    browser.open(&page);
+    browser.submit("Token", &node.token());
+    browser.wait_for_text("Sign out");
+
+    browser.open(&format!("{page}/#use"));
+    browser.wait_for_text("services.attic-node.privateCaches");
+    browser.evaluate("document.querySelector('details').open = true");
+    let text = browser.wait_for_text("http.listen");
+    assert!(!text.contains("extra-substituters"), "{text}");
+
+    browser.open(&format!("{page}/#machines"));
+    browser.wait_for_text("Make a ticket");
+    browser.evaluate("document.querySelectorAll('select')[1].value = 'main'");
+    browser.press("Make a ticket");
+    browser.wait_for_text("--push main --packages-only");
+
+    let name = library.rsplit('/').next().unwrap();
+    browser.open(&format!("{page}/#paths/main/{name}"));
+    browser.press("Delete");
+    let text = browser.wait_for_text(advice::NEEDED_PATHS);
+    assert!(text.contains(app.rsplit('/').next().unwrap()), "{text}");
 }
 
 #[test]

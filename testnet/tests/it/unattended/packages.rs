@@ -3,7 +3,7 @@
 use std::fs;
 
 use super::builder::{QueueingMachine, download, library, package, text_file, with};
-use crate::docs::repository;
+use crate::docs::example;
 use crate::workstation::derivation;
 
 const FLUSH: &str = "attic-node queue flush main --packages-only";
@@ -124,7 +124,7 @@ fn a_build_stays_once_its_built_src_is_collected() {
 }
 
 #[test]
-fn an_empty_result_is_sent_without_its_log_unless_an_input_is_private() {
+fn an_empty_result_is_sent_unless_an_input_is_private() {
     let builder = QueueingMachine::new();
     builder.push("team", &builder.build(&library()));
     let private = format!("library = {};", library());
@@ -136,18 +136,103 @@ fn an_empty_result_is_sent_without_its_log_unless_an_input_is_private() {
         with(&derivation("private", "/bin/mkdir $out"), &private),
         package("package", "echo compiling; echo > $out"),
     ];
-    let paths = builds.map(|build| builder.build(&build));
+    for build in builds {
+        builder.build(&build);
+    }
     builder.run(FLUSH).succeeds();
     assert_eq!(builder.names_in_main(), ["directory", "file", "package"]);
     builder.flush().succeeds().prints("Nothing is queued");
-    let has_log = |path: &str| {
-        let url = builder.node.url("main");
-        let script =
-            format!("curl -fs {url}/log/$(basename $(nix-store --query --deriver {path}))");
-        builder.run(&script).status.success()
+}
+
+fn has_log(builder: &QueueingMachine, path: &str) -> bool {
+    let url = builder.node.url("main");
+    let script = format!("curl -fs {url}/log/$(basename $(nix-store --query --deriver {path}))");
+    builder.run(&script).status.success()
+}
+
+#[test]
+fn only_a_push_by_hand_sends_a_build_log() {
+    let builder = QueueingMachine::new();
+    let noisy_download = download("kit.tar").replace(": > $out", "echo token; : > $out");
+    let paths = [package("tool", "echo token; echo > $out"), noisy_download]
+        .map(|build| builder.build(&build));
+    builder.run(FLUSH).succeeds();
+    assert_eq!(builder.names_in_main(), ["kit.tar", "tool"]);
+    assert!(paths.iter().all(|path| !has_log(&builder, path)));
+
+    let by_hand = builder.build(&package("other", "echo token; echo > $out"));
+    builder.push("main", &by_hand);
+    assert!(has_log(&builder, &by_hand));
+}
+
+#[test]
+fn the_upgrade_steps_find_and_remove_logs_with_tokens() {
+    let builder = QueueingMachine::new();
+    let leaking = builder.build(&package("tool", "echo make TOKEN=abc; echo > $out"));
+    let clean = builder.build(&package("other", "echo make; echo > $out"));
+    builder.flush().succeeds();
+    let script = example("operations/upgrade.md", "From 0.8.0 or older")
+        .replace("http://127.0.0.1:7745/main", &builder.node.url("main"));
+    assert_eq!(
+        builder.run(&script).succeeds().into_lines(),
+        [leaking.as_str()]
+    );
+    builder
+        .run(&format!("attic-node rm main {leaking}"))
+        .succeeds();
+    assert!(!has_log(&builder, &leaking));
+    builder.push("main", &format!("--no-logs {leaking}"));
+    assert!(!has_log(&builder, &leaking) && has_log(&builder, &clean));
+}
+
+#[test]
+fn a_file_that_was_added_by_hand_leaves_only_as_a_reference() {
+    let builder = QueueingMachine::new();
+    let required = |name: &str| {
+        builder
+            .run(&format!(
+                "echo {name} > {name}; nix-store --add-fixed sha256 {name}"
+            ))
+            .succeeds();
+        let hash = format!(
+            r#"outputHashAlgo = "sha256"; outputHash = builtins.hashFile "sha256" ./{name};"#
+        );
+        with(&derivation(name, "exit 1"), &hash)
     };
-    assert!(has_log(&paths[5]));
-    assert!(!has_log(&paths[0]) && !has_log(&paths[1]));
+    builder.build(&text_file(
+        "dotfile",
+        &format!("${{{}}}", required("licence")),
+    ));
+    builder.build(&compiled(
+        "paid",
+        &format!("src = {};", required("installer")),
+    ));
+    builder.build(&package(
+        "game",
+        &format!("echo ${{{}}} > $out", required("levels")),
+    ));
+    builder.run(FLUSH).succeeds();
+    assert_eq!(builder.names_in_main(), ["game", "levels", "paid"]);
+}
+
+#[test]
+fn doctor_says_that_an_unbuilt_derivation_would_stay_on_the_machine_that_builds_it() {
+    let builder = with_tree();
+    builder.run("attic-node use main").succeeds();
+    let explain = |src: &str| {
+        let project = compiled("project", &format!("src = {src};"));
+        builder
+            .run(&format!(
+                "attic-node doctor $(nix-instantiate -E '{project}')"
+            ))
+            .exits_with(1)
+    };
+    explain(&folder("sdist", "a", "src = ./code;")).prints("--packages-only never pushes");
+    let of_package = explain("./code");
+    assert!(
+        !of_package.to_string().contains("--packages-only"),
+        "{of_package}"
+    );
 }
 
 #[test]
@@ -167,6 +252,18 @@ fn status_counts_and_doctor_explains_a_build_until_it_is_pushed() {
         .succeeds()
         .prints("This node is healthy")
         .prints("1 build in the last week");
+    let listed = builder
+        .run("attic-node queue list")
+        .succeeds()
+        .prints(&dotfile);
+    assert_eq!(listed.stdout, "");
+    let stayed = || {
+        builder
+            .run("attic-node queue list --stayed")
+            .succeeds()
+            .into_lines()
+    };
+    assert_eq!(stayed(), [dotfile.as_str()]);
 
     let explained = builder.run(&format!("attic-node doctor {dotfile}"));
     let explained = explained.succeeds().prints("`preferLocalBuild`").stdout;
@@ -174,6 +271,7 @@ fn status_counts_and_doctor_explains_a_build_until_it_is_pushed() {
     builder.run(advice.split('`').next().unwrap()).succeeds();
     assert!(builder.is_public(&dotfile));
     assert_eq!(builder.node.status().stayed_builds, 0);
+    assert_eq!(stayed(), [""; 0]);
 }
 
 #[test]
@@ -189,10 +287,8 @@ fn the_upgrade_steps_find_published_builds_that_are_no_packages() {
     builder
         .run(&format!("rm $(nix-store --query --deriver {initrd})"))
         .succeeds();
-    let page = fs::read_to_string(repository("docs/operations/upgrade.md")).unwrap();
-    let (_, script) = page.split_once("```sh").unwrap();
-    let (script, _) = script.split_once("```").unwrap();
-    let found = builder.run(script).succeeds().into_lines().join(" ");
+    let script = example("operations/upgrade.md", "From 0.7.0 or older");
+    let found = builder.run(&script).succeeds().into_lines().join(" ");
     builder
         .run(&format!("attic-node rm main {found}"))
         .succeeds();

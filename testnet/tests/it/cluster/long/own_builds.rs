@@ -69,7 +69,7 @@ fn a_build_is_followed_from_the_queue_to_a_colleague_on_a_slow_line() {
         .prints("being copied");
     cluster[laptop]
         .run(&["status"])
-        .prints("Own builds: all that were pushed are with the team");
+        .prints("Own builds: nothing waits to be copied");
 
     cluster[laptop].kill();
     cluster.wait_connected(&[server, colleague]);

@@ -38,8 +38,8 @@ fn an_office_downloads_and_builds_once_and_keeps_builds_for_a_time() {
     assert_eq!(printed(waiting.wait()), "anna");
 
     let path = printed(anna.user(&example("tutorial.md", "3. Build")));
-    until("the build to be with the team", || {
-        printed(anna.user("attic-node status")).contains("all that were pushed are with the team")
+    until("the build to be safely copied", || {
+        printed(anna.user("attic-node status")).contains("nothing waits to be copied")
     });
     assert!(printed(server.user("attic-node ls main")).contains("greeting"));
     anna.root_ok("systemctl stop attic-node");

@@ -120,3 +120,34 @@ fn with_packages_only_a_build_without_src_is_neither_awaited_nor_shared() {
     await_path(&ben, &dotfile);
     assert!(!is_served(&shell));
 }
+
+#[test]
+fn packages_only_is_one_setting_for_sharing_and_for_later_pushes() {
+    let mut lab = MachineLab::new();
+    let anna = lab.machine();
+    anna.root_ok("attic-node install; attic-node cluster init");
+    let dotfile = derivation("dotfile", "echo secret > $out");
+    let dotfile = printed(anna.user(&format!("nix-build -E '{dotfile}'")));
+    let is_offered = || printed(anna.root("attic-node share on --dry-run")).contains(&dotfile);
+    anna.root_ok("attic-node share on --builds")
+        .prints("become readable");
+    assert!(is_offered());
+
+    anna.root_ok("attic-node install --packages-only");
+    anna.root_ok("attic-node uninstall; attic-node install");
+    assert!(!is_offered());
+
+    let netrc = "machine 127.0.0.2 login me password made-up";
+    anna.root_ok(&format!(
+        "echo {netrc} > /etc/nix/netrc; echo extra-substituters = http://127.0.0.2:1/ >> /etc/nix/nix.conf"
+    ));
+    let pushing = anna.root_ok("attic-node install --push main");
+    assert!(!pushing.stderr.contains("become readable"), "{pushing}");
+    pushing.prints("Nix has a login for the cache at 127.0.0.2");
+    anna.root_ok("grep -e --packages-only /etc/systemd/system/attic-node-push.service");
+
+    anna.root_ok("attic-node install --packages-only=false")
+        .prints("become readable");
+    assert!(is_offered());
+    anna.root_ok("attic-node uninstall --purge --no-confirm; test ! -e /etc/attic-node");
+}

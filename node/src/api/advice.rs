@@ -1,0 +1,80 @@
+//! The advice that both the command line and the web page give. The page gets it from `GET advice`, so that the two
+//! cannot differ. Text in backticks is a command or a setting.
+
+use serde::Serialize;
+
+use crate::api::InviteRequest;
+
+/// The texts of this module, for the web page.
+#[derive(Serialize)]
+pub(crate) struct PageAdvice {
+    office_commands: String,
+    what_leaves: &'static str,
+    trust: &'static str,
+    loopback_address: &'static str,
+    needed_paths: &'static str,
+    module_for_public_cache: String,
+    module_for_private_cache: String,
+}
+
+impl PageAdvice {
+    pub(crate) fn new() -> Self {
+        Self {
+            office_commands: office_commands(),
+            what_leaves: WHAT_LEAVES,
+            trust: TRUST,
+            loopback_address: LOOPBACK_ADDRESS,
+            needed_paths: NEEDED_PATHS,
+            module_for_public_cache: add_to_module("the cache", true),
+            module_for_private_cache: add_to_module("the cache", false),
+        }
+    }
+}
+
+/// The commands that set up an office.
+pub fn office_commands() -> String {
+    format!(
+        "# on the machine that stays on
+sudo attic-node install {OFFICE_OPTIONS} --copies all
+sudo attic-node cache configure main --retention-period 30d
+sudo attic-node invite --write main --uses 10
+# on each laptop, with the ticket that invite has printed
+sudo attic-node install TICKET {OFFICE_OPTIONS} {LAPTOP_CAP}"
+    )
+}
+
+/// The command that sets a machine up with `ticket`. It has the options of an office if the invitation allows them.
+pub fn install_command(ticket: &str, invitation: &InviteRequest) -> String {
+    let command = format!("sudo attic-node install {ticket}");
+    if invitation.write.iter().any(|cache| cache == "main") {
+        format!("{command} {OFFICE_OPTIONS} {LAPTOP_CAP}")
+    } else {
+        command
+    }
+}
+
+/// How to use `cache` with the module for NixOS or nix-darwin. It names no key, since that would never be updated.
+pub fn add_to_module(cache: &str, is_public: bool) -> String {
+    let option = if is_public {
+        "followCaches"
+    } else {
+        "privateCaches"
+    };
+    format!("add {cache} to `services.attic-node.{option}`, and rebuild")
+}
+
+/// The short version of the README's table.
+pub const WHAT_LEAVES: &str = "What a laptop builds from a `src` goes to the team, and so do the files that its \
+    builds download, with any secret in them. Dotfiles, systems, images and build logs stay.";
+/// What the members of an office allow each other.
+pub const TRUST: &str = "Members learn which programs the others have, and anybody who can use Nix on one member \
+    can run code on all the others.";
+/// Accompanies a URL on the loopback interface.
+pub const LOOPBACK_ADDRESS: &str = "Only the node's own machine reaches it at this address. For other machines, set \
+    `http.listen` to an address that they reach, and use that address.";
+/// Precedes the paths that a removal would break.
+pub const NEEDED_PATHS: &str =
+    "These paths need what you remove, so Nix could no longer fetch them:";
+
+const OFFICE_OPTIONS: &str = "--share-store --push main --packages-only --build-once";
+const LAPTOP_CAP: &str = "--size-cap 50GiB";
