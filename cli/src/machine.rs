@@ -51,6 +51,7 @@ pub(crate) mod netrc_file;
 pub(crate) mod new_caches;
 mod observe;
 pub(crate) mod offline;
+pub(crate) mod options;
 mod plan;
 pub(crate) mod proxy;
 pub(crate) mod service;

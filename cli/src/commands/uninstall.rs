@@ -3,6 +3,8 @@
 //! Each change locks the machine, edits a copy of its setup (`desired`), and applies the difference. The *cluster key*
 //! makes a node an administrator (`issuer`). The last node that has it stays in the cluster, unless it is purged.
 
+use std::path::Path;
+
 use attic_node_core::api::{ClusterView, ErrorKind};
 
 use crate::args::setup::UninstallArgs;
@@ -12,10 +14,12 @@ use crate::exit::{CliError, Result};
 use crate::machine::apply::{DaemonRestart, save_cluster_key};
 use crate::machine::changes::ChangeReporter;
 use crate::machine::conf::ConfScope;
-use crate::machine::service::{self, DATA_DIR, data_dir};
+use crate::machine::options::install_options;
+use crate::machine::service::{self, COPIED_PROGRAM, DATA_DIR, GC_ROOTS, data_dir};
 use crate::machine::setup::ServiceGoal;
 use crate::machine::unit::push_filter;
 use crate::machine::{LockedMachine, token};
+use crate::shell::quote;
 use crate::show::cluster::show_left;
 use crate::steps::pushing;
 
@@ -31,6 +35,7 @@ pub(super) async fn run(context: &Context, args: &UninstallArgs) -> Result<()> {
         confirm(&service, args).await?;
     }
     let filter = push_filter();
+    let options = current_options(&service, changes, scope.clone()).await?;
     // Restore Nix's settings first, so that Nix stops using the node before the node stops.
     match clear_nix(&service, changes, scope.clone()).await {
         Err(CliError::LeftToOperator(rest)) => {
@@ -66,12 +71,37 @@ pub(super) async fn run(context: &Context, args: &UninstallArgs) -> Result<()> {
             data.display()
         ));
     }
-    ui.note(if args.dry_run {
-        "Nothing was changed."
-    } else {
-        "✅ This machine no longer uses attic-node"
-    });
-    Ok(())
+    if args.dry_run {
+        ui.note("Nothing was changed.");
+        return Ok(());
+    }
+    if Path::new(COPIED_PROGRAM).exists() {
+        let roots = Path::new(GC_ROOTS).exists().then_some(GC_ROOTS);
+        let files: Vec<&str> = [COPIED_PROGRAM].into_iter().chain(roots).collect();
+        ui.note(format_args!(
+            "The program stays; to delete it, run: sudo rm -r {}",
+            files.join(" ")
+        ));
+    }
+    ui.note("✅ This machine no longer uses attic-node");
+    ui.note("Its options for `install` were:");
+    ui.lines([options])
+}
+
+/// Returns the machine's options for `install`, quoted for a shell or for `xargs`.
+async fn current_options(
+    service: &Context,
+    changes: ChangeReporter<'_>,
+    scope: ConfScope,
+) -> Result<String> {
+    let sharing = match service.client() {
+        Ok(client) => client.sharing().await.ok(),
+        Err(_) => None,
+    };
+    let setup = LockedMachine::lock(changes, scope)?.setup();
+    let options = install_options(&setup, sharing.as_ref().map(|sharing| &sharing.offer));
+    let words: Vec<_> = options.iter().map(|option| quote(option)).collect();
+    Ok(words.join(" "))
 }
 
 /// Asks before the steps that `install` cannot undo. A script may leave a cluster without being asked.

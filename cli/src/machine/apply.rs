@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use std::{env, fs, io};
 
 use attic_node_core::nix_conf::assignments;
+use rustix::fs::{Access, access};
 
 use crate::exit::{CliError, Result};
 use crate::files::{self, SecretReaders};
@@ -45,6 +46,9 @@ pub(super) fn apply(
         restart,
         left_to_operator: Vec::new(),
     };
+    if !changes.dry_run {
+        check_conf_is_writable(steps)?;
+    }
     for step in steps {
         runner.run_step(step)?;
     }
@@ -57,6 +61,21 @@ pub(super) fn apply(
         return Ok(());
     }
     Err(CliError::LeftToOperator(left))
+}
+
+/// Fails before the first step, since earlier steps record lines that nix.conf would then seem to have lost.
+fn check_conf_is_writable(steps: &[SetupStep]) -> Result<()> {
+    for step in steps {
+        if let SetupStep::EditConf(edit) = step
+            && !edit.is_of_user
+            && !edit.replaces_link
+            && edit.old.is_some()
+        {
+            let writable = access(&edit.path, Access::WRITE_OK).map_err(io::Error::from);
+            writable.map_err(CliError::file("edit", &edit.path))?;
+        }
+    }
+    Ok(())
 }
 
 struct StepRunner<'a> {

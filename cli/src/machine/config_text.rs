@@ -10,6 +10,16 @@ pub(super) fn data_dir(text: &str) -> Option<String> {
     })
 }
 
+/// The settings that `install` has options for, each with its table.
+pub(super) const COPIES: (&str, &str) = ("mesh", "copies");
+pub(super) const SIZE_CAP: (&str, &str) = ("store", "size-cap");
+
+/// The value of `table.key`, if it is a string.
+pub(super) fn setting(text: &str, (table, key): (&str, &str)) -> Option<String> {
+    let config: Table = text.parse().ok()?;
+    Some(config.get(table)?.get(key)?.as_str()?.to_owned())
+}
+
 /// All values that are strings, at any depth.
 pub(super) fn strings(text: &str) -> Vec<String> {
     let mut strings = Vec::new();

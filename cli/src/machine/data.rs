@@ -33,6 +33,8 @@ pub(super) struct DataDirState {
     pub(super) is_link: bool,
     /// The files in [`DATA_DIR`] that the configuration names, such as a key for tokens.
     pub(super) named_files: Vec<PathBuf>,
+    /// Another file that the configuration names, and that belongs to the service's user or group.
+    pub(super) owned_file: Option<PathBuf>,
 }
 
 impl Default for DataDirState {
@@ -44,6 +46,7 @@ impl Default for DataDirState {
             is_empty: false,
             is_link: false,
             named_files: Vec::new(),
+            owned_file: None,
         }
     }
 }
@@ -52,17 +55,19 @@ impl DataDirState {
     pub(super) fn gather() -> Self {
         let moved_to = moved_to();
         let config = fs::read_to_string(CONFIG).unwrap_or_default();
+        let (named_files, other_files): (Vec<_>, Vec<_>) = config_text::strings(&config)
+            .iter()
+            .filter_map(|text| service::configured_path(text))
+            .filter(|path| path.is_file())
+            .partition(|path| path.starts_with(DATA_DIR));
         Self {
             queue: service::queue(),
             is_link: Path::new(DATA_DIR).is_symlink(),
             is_empty: moved_to.as_deref().is_some_and(is_empty),
             foreign_parent: moved_to.as_deref().and_then(foreign_parent),
             moved_to,
-            named_files: config_text::strings(&config)
-                .iter()
-                .filter_map(|text| service::configured_path(text))
-                .filter(|path| path.starts_with(DATA_DIR) && path.is_file())
-                .collect(),
+            named_files,
+            owned_file: other_files.into_iter().find(|file| is_of_service(file)),
         }
     }
 }
@@ -168,6 +173,12 @@ fn foreign_parent(dir: &Path) -> Option<PathBuf> {
     let mut parents = dir.ancestors().skip(1);
     let foreign = parents.find(|parent| parent.metadata().is_ok_and(is_foreign));
     foreign.map(Path::to_owned)
+}
+
+fn is_of_service(file: &Path) -> bool {
+    file.metadata().is_ok_and(|file| {
+        Some(file.uid()) == account_id("-u") || Some(file.gid()) == account_id("-g")
+    })
 }
 
 fn is_empty(dir: &Path) -> bool {

@@ -207,9 +207,9 @@ pub(super) const USER: &str = "attic-node";
 pub(super) const NIX_GROUP: &str = "nix-users";
 pub(super) const PACKAGED_PROGRAM: &str = "/usr/bin/attic-node";
 /// Where `install` copies the program if there is no package. The service cannot run one in a home directory.
-pub(super) const COPIED_PROGRAM: &str = "/usr/local/bin/attic-node";
+pub(crate) const COPIED_PROGRAM: &str = "/usr/local/bin/attic-node";
 /// Links that keep the libraries of [`COPIED_PROGRAM`] from Nix's garbage collector.
-pub(super) const GC_ROOTS: &str = "/nix/var/nix/gcroots/attic-node";
+pub(crate) const GC_ROOTS: &str = "/nix/var/nix/gcroots/attic-node";
 /// The drop-in for a moved data directory. It is not part of the node's unit, since that may be the package's.
 pub(super) const DATA_DROP_IN: &str =
     "/etc/systemd/system/attic-node.service.d/attic-node-data.conf";

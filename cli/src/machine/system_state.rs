@@ -67,6 +67,8 @@ pub(super) struct ServicesState {
     pub(super) has_data_dir: bool,
     /// Whether [`COPIED_PROGRAM`] equals the running program, and only root may change it; `None` if it is missing.
     pub(super) is_copy_current: Option<bool>,
+    /// Whether the running program is [`COPIED_PROGRAM`] itself.
+    pub(super) runs_from_copy: bool,
     /// Names of the store paths that the running program needs.
     pub(super) needed_paths: BTreeSet<String>,
     /// Names of the links in [`GC_ROOTS`], which keep those paths from being collected.
@@ -153,6 +155,7 @@ impl ServicesState {
             is_nix_user: has_group.then_some(is_member),
             has_data_dir: Path::new(DATA_DIR).exists(),
             is_copy_current: Path::new(COPIED_PROGRAM).exists().then(is_copy_current),
+            runs_from_copy: env::current_exe().is_ok_and(|own| own == Path::new(COPIED_PROGRAM)),
             needed_paths: needed_paths(),
             has_queue_roots: service::queue_roots().exists(),
             roots: roots

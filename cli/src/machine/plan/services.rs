@@ -9,7 +9,7 @@ use std::path::Path;
 
 use attic_node_core::nix_store::push_policy::packages_only;
 
-use crate::machine::config_text::with_setting;
+use crate::machine::config_text::{self, COPIES, SIZE_CAP, with_setting};
 use crate::machine::hook::{self, HookKindConstants};
 use crate::machine::job_log;
 use crate::machine::observe::MachineSnapshot;
@@ -133,7 +133,8 @@ pub(super) fn take_down(
         desired.service,
         Some(ServiceGoal::Removed | ServiceGoal::Purged)
     ) {
-        steps.extend(remove_config(observed));
+        let is_purge = desired.service == Some(ServiceGoal::Purged);
+        steps.extend(remove_config(observed, is_purge));
     }
     if desired.service == Some(ServiceGoal::Purged) {
         steps.extend(purge(observed));
@@ -189,6 +190,10 @@ fn purge(observed: &MachineSnapshot) -> Vec<SetupStep> {
              files too: delete them yourself",
             dir.display()
         )));
+    } else if let Some(file) = &data.owned_file {
+        // The next system user would get the same number, and with it the file.
+        let warning = format!("the user {USER} stays, since it owns {}", file.display());
+        steps.push(SetupStep::Warn(warning));
     } else if services.has_user && !services.is_packaged && data.named_files.is_empty() {
         steps.push(SetupStep::run(format!("userdel {USER}")));
     }
@@ -339,7 +344,12 @@ impl UnitPlanner<'_> {
             let line = format!("gpasswd --delete {USER} {NIX_GROUP}");
             steps.push(SetupStep::run(line));
         }
-        steps.extend(self.remove_own_files());
+        if self.services().runs_from_copy {
+            // This may be the machine's only copy, which the next `install` needs.
+            steps.extend(self.remove(&[FOLLOWER, NODE]));
+        } else {
+            steps.extend(self.remove_own_files());
+        }
         steps
     }
 
@@ -405,10 +415,7 @@ fn write_config(
             "let Nix ask cache.nixos.org itself again"
         }));
     }
-    for (table, key, value) in [
-        ("mesh", "copies", &desired.copies),
-        ("store", "size-cap", &desired.size_cap),
-    ] {
+    for ((table, key), value) in [(COPIES, &desired.copies), (SIZE_CAP, &desired.size_cap)] {
         let Some(value) = value else { continue };
         match with_setting(&text, (table, key), value) {
             Some(edited) => text = edited,
@@ -424,11 +431,15 @@ fn write_config(
 }
 
 /// Removes the configuration. If the operator has changed it or it is the package's, only our upstream is taken out.
-fn remove_config(observed: &MachineSnapshot) -> Vec<SetupStep> {
+/// A purge does not count the settings of `install` as changes.
+fn remove_config(observed: &MachineSnapshot, is_purge: bool) -> Vec<SetupStep> {
     let Some(old) = observed.text(CONFIG) else {
         return Vec::new();
     };
-    let text = node_config(&old, false);
+    let mut text = node_config(&old, false);
+    if is_purge && has_only_install_settings(&text) {
+        CONFIG_TEXT.clone_into(&mut text);
+    }
     if text == CONFIG_TEXT && !observed.system.services.is_packaged {
         let dir = Path::new(CONFIG).with_file_name("");
         let remove_file = SetupStep::Remove(CONFIG.into());
@@ -438,6 +449,21 @@ fn remove_config(observed: &MachineSnapshot) -> Vec<SetupStep> {
     } else {
         Vec::new()
     }
+}
+
+/// Whether `text` is the default configuration with the edits of `install`, which were made in either order.
+fn has_only_install_settings(text: &str) -> bool {
+    [[COPIES, SIZE_CAP], [SIZE_CAP, COPIES]].iter().any(|keys| {
+        let edited =
+            keys.iter().try_fold(
+                CONFIG_TEXT.to_owned(),
+                |edited, key| match config_text::setting(text, *key) {
+                    Some(value) => with_setting(&edited, *key, &value),
+                    None => Some(edited),
+                },
+            );
+        edited.as_deref() == Some(text)
+    })
 }
 
 fn copy_program(services: &ServicesState) -> Vec<SetupStep> {

@@ -99,7 +99,7 @@ fn a_program_whose_libraries_are_in_the_store_outlives_a_collection() {
         ));
     machine.root_ok(&format!(
         "LD_LIBRARY_PATH={libraries} /mnt/attic-node install; nix-collect-garbage; test -e {libraries}
-        attic-node uninstall; nix-collect-garbage; test ! -e {libraries}"
+        /mnt/attic-node uninstall; nix-collect-garbage; test ! -e {libraries}"
     ));
 }
 
