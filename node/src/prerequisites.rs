@@ -11,7 +11,7 @@ use std::path::Path;
 
 use crate::api::inspect::Problem;
 use crate::api::inspect::Severity::Warning;
-use crate::auth::key_files::add_key;
+use crate::auth::key_files::read_key_file;
 use crate::config::{Config, TlsConfig, UnixSocketSetting, UpstreamConfig};
 use crate::sys::access_key;
 use crate::sys::clock::unix_now;
@@ -105,8 +105,7 @@ fn check_tls(config: &Config, tls: &TlsConfig) -> Option<Problem> {
 }
 
 fn check_token_key(config: &Config, file: &Path) -> Option<Problem> {
-    // The key is loaded into an empty set that is thrown away, only to see whether that works.
-    let fault = add_key(&parking_lot::RwLock::default(), &config.auth, file).err();
+    let fault = read_key_file(&config.auth, file).err();
     Some(Warning.of(
         "A key in `auth.token-keys` cannot be read",
         fault_for_node(config, &[file], fault)?,
@@ -136,19 +135,35 @@ fn fault_for_node(config: &Config, files: &[&Path], fault: Option<String>) -> Op
     let is_denied = |file: &&Path| {
         File::open(file).is_err_and(|error| error.kind() == ErrorKind::PermissionDenied)
     };
-    // A fault other than a denied permission would hit the node too. Otherwise the files' modes decide: the node cannot
-    // read a file if it is neither root (0) nor the owner, and neither group nor others may read (0o044).
+    // A fault other than a denied permission would hit the node too. Otherwise the modes decide.
     if fault.is_some() && !files.iter().any(is_denied) {
         return fault;
     }
-    let unreadable = files.iter().find(|file| {
-        file.metadata()
-            .is_ok_and(|file| ![0, file.uid()].contains(&node_user) && file.mode() & 0o044 == 0)
-    })?;
-    Some(format!(
-        "{} does not belong to the node's user",
-        unreadable.display()
-    ))
+    let node_group = config.data_dir.metadata().ok()?.gid();
+    // The node may be in further groups, so only root's group is taken to exclude it.
+    let is_closed = |path: &Path, right: u32| {
+        path.metadata().is_ok_and(|found| {
+            let is_in_group = found.gid() == node_group || found.gid() != 0;
+            let granted = if is_in_group {
+                right | (right << 3)
+            } else {
+                right
+            };
+            ![0, found.uid()].contains(&node_user) && found.mode() & granted == 0
+        })
+    };
+    files.iter().find_map(|file| {
+        let real = file.canonicalize().unwrap_or_else(|_| file.to_path_buf());
+        let mut folders = file.ancestors().skip(1).chain(real.ancestors().skip(1));
+        if let Some(folder) = folders.find(|folder| is_closed(folder, ENTER)) {
+            return Some(format!("the node's user cannot enter {}", folder.display()));
+        }
+        is_closed(file, READ)
+            .then(|| format!("{} does not belong to the node's user", file.display()))
+    })
 }
 
+/// The permission bits for users that are neither the owner nor in the group.
+const READ: u32 = 0o4;
+const ENTER: u32 = 0o1;
 const EXPIRY_WARNING_SECONDS: u64 = 7 * 24 * 3600;

@@ -1,5 +1,6 @@
-//! Reads the keys that verify tokens from the files in `auth.token-keys`, and retries the unreadable files.
+//! Reads the keys that verify tokens from the files in `auth.token-keys`, and follows changes to these files.
 
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -15,12 +16,13 @@ use crate::sys::log::chain;
 use crate::sys::task::blocking;
 use crate::sys::worker::{UNTIL_WOKEN, Worker};
 
-/// A worker that adds the key of each configured file to `keys`, and sleeps once it has read them all.
+/// A worker that keeps `keys` equal to the configured files. A file may appear late, or be half written when it is read.
 #[derive(Clone)]
 pub(crate) struct KeyFileReader {
     pub(crate) keys: Arc<RwLock<TokenKeys>>,
     config: AuthConfig,
-    unread: Vec<PathBuf>,
+    /// The last valid key of each file, which stays in use while the file is unreadable.
+    by_file: BTreeMap<PathBuf, TokenKeys>,
 }
 
 impl KeyFileReader {
@@ -29,14 +31,18 @@ impl KeyFileReader {
         let reader = Self {
             keys: Arc::default(),
             config: config.clone(),
-            unread: config.token_keys.clone(),
+            by_file: BTreeMap::new(),
         };
-        reader.read_unread()
+        reader.read_all()
     }
 
-    fn read_unread(mut self) -> Self {
-        self.unread
-            .retain(|file| add_key(&self.keys, &self.config, file).is_err());
+    fn read_all(mut self) -> Self {
+        for file in &self.config.token_keys {
+            if let Ok(key) = read_key_file(&self.config, file) {
+                self.by_file.insert(file.clone(), key);
+            }
+        }
+        *self.keys.write() = TokenKeys::union(self.by_file.values());
         self
     }
 }
@@ -49,26 +55,26 @@ impl Worker for KeyFileReader {
     }
 
     async fn step(&mut self) -> Result<Duration, Infallible> {
-        if self.unread.is_empty() {
+        if self.config.token_keys.is_empty() {
             return Ok(UNTIL_WOKEN);
         }
         let reader = self.clone();
-        *self = blocking(move || reader.read_unread()).await;
-        Ok(RETRY_INTERVAL)
+        *self = blocking(move || reader.read_all()).await;
+        Ok(READ_INTERVAL)
     }
 }
 
-/// Reads the key in `file` into `keys`. Blocks on the disk. The error names the file and the cause.
-pub(crate) fn add_key(
-    keys: &RwLock<TokenKeys>,
-    config: &AuthConfig,
-    file: &Path,
-) -> Result<(), String> {
+/// Reads the key in `file`. Blocks on the disk. The error names the file and the cause.
+pub(crate) fn read_key_file(config: &AuthConfig, file: &Path) -> Result<TokenKeys, String> {
     let text = Zeroizing::new(read_file(file).map_err(|error| chain(&error))?);
-    let issuer = config.token_issuer.as_deref();
-    keys.write()
-        .add(&text, issuer, &config.token_audiences)
-        .map_err(|error| format!("key for tokens in {}: {error}", file.display()))
+    let mut keys = TokenKeys::default();
+    keys.add(
+        &text,
+        config.token_issuer.as_deref(),
+        &config.token_audiences,
+    )
+    .map_err(|error| format!("key for tokens in {}: {error}", file.display()))?;
+    Ok(keys)
 }
 
-const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+const READ_INTERVAL: Duration = Duration::from_secs(2);

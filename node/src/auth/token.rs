@@ -140,6 +140,11 @@ pub(crate) struct TokenKeys {
 }
 
 impl TokenKeys {
+    pub(crate) fn union<'a>(sets: impl Iterator<Item = &'a Self>) -> Self {
+        let keys = sets.flat_map(|set| set.keys.clone()).collect();
+        Self { keys }
+    }
+
     /// Adds a key in a format of [`read_key`]. Its tokens must match `issuer` and one of `audiences`, if given.
     pub(crate) fn add(
         &mut self,
