@@ -107,6 +107,7 @@ impl PushQueue {
         }
         let metadata = fs::metadata(&self.dir).map_err(failed("read", &self.dir))?;
         if metadata.uid() == user.as_raw() {
+            let _ = DroppedCounts::create_dir(&self.dir);
             Ok(())
         } else {
             Err(others(metadata.uid()))

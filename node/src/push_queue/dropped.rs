@@ -22,7 +22,7 @@ pub struct DroppedCounts {
     pub collected: u64,
     /// Their pushes had failed for a week.
     pub too_old: u64,
-    /// The queue was full.
+    /// The queue or its disk was full.
     pub queue_full: u64,
     /// They were reserved by `attic-node exec` for a private cache, and no such cache has got them.
     pub reserved: u64,
@@ -65,6 +65,7 @@ impl DroppedCounts {
             dropped.collected += count(DropCause::Collected);
             dropped.too_old += count(DropCause::TooOld);
             dropped.queue_full += count(DropCause::QueueFull);
+            dropped.queue_full += marks.iter().filter(|mark| **mark == 0).count() as u64;
             dropped.reserved += count(DropCause::Reserved);
         }
         dropped
@@ -83,7 +84,14 @@ impl DroppedCounts {
             return Ok(());
         }
         let mut file = daily_files::open_todays(&queue.join(DIR), now)?;
+        // A full disk takes no bytes, but a file can still grow by a hole, which reads as zeros.
         file.write_all(&vec![cause as u8; builds])
+            .or_else(|_| file.set_len(file.metadata()?.len() + builds as u64))
+    }
+
+    /// Creates the directory of the counts in advance, since a full disk has no room for it.
+    pub fn create_dir(queue: &Path) -> io::Result<()> {
+        fs::create_dir_all(queue.join(DIR))
     }
 }
 

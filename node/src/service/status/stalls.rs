@@ -131,7 +131,7 @@ fn dropped_builds_problem(dropped: DroppedCounts) -> Option<Problem> {
             "deleted by Nix's collector or built in another store",
         ),
         (dropped.too_old, "not pushed within a week"),
-        (dropped.queue_full, "refused by a full queue"),
+        (dropped.queue_full, "refused by a full queue or disk"),
     ];
     let counts: Vec<String> = causes
         .iter()
