@@ -31,6 +31,12 @@ pub enum NetworkEvent {
         /// The address, without `/p2p/…`.
         address: Multiaddr,
     },
+    /// A peer has told where it listens. These addresses are untried, and may work only from another network. Dropped
+    /// when the queue is full, since the event recurs.
+    AddressesAdvertised {
+        node: NodeId,
+        addresses: Vec<Multiaddr>,
+    },
     /// A gossip message. It is forwarded only after [`super::NetworkHandle::report_validation`] accepts it. Dropped
     /// when the queue is full or the sender is rate-limited. The periodic comparison of logs with peers recovers it.
     Gossip {

@@ -149,6 +149,7 @@ impl AdversaryMember {
             }
             NetworkEvent::Request { from, bytes, reply } => self.request(from, &bytes, reply).await,
             NetworkEvent::AddressLearned { .. }
+            | NetworkEvent::AddressesAdvertised { .. }
             | NetworkEvent::Listening(_)
             | NetworkEvent::GossipUnsent { .. }
             | NetworkEvent::Misbehaved { .. } => {}

@@ -20,69 +20,111 @@ use crate::cluster::network::query::with_peer_id;
 use crate::config::ClusterConfig;
 use crate::sys::interfaces::{self, AddressRank};
 
-/// The address at which each peer was last reached, for up to [`ADDRESSES_MAX`] peers. Each new one notifies `added`,
-/// and a job then saves the book to `cluster/peers`, so that the peers can be dialed after a restart.
+/// The addresses of up to [`PEERS_MAX`] peers. A change notifies `added`, and a job then saves the book to
+/// `cluster/peers`, so that the peers can be dialed after a restart, from any network.
 pub(crate) struct AddressBook {
-    addresses: Mutex<BTreeMap<NodeId, Multiaddr>>,
-    /// The addresses with a host name, which still lead to a node after its IP address has changed.
-    named: Mutex<BTreeMap<NodeId, Multiaddr>>,
+    peers: Mutex<BTreeMap<NodeId, PeerAddresses>>,
     pub(crate) added: Notify,
+}
+
+#[derive(Clone, Default, PartialEq)]
+struct PeerAddresses {
+    /// An address with a host name, which still leads to the peer after its IP address has changed.
+    named: Option<Multiaddr>,
+    /// The others. The one at which the peer was last reached comes last, since older versions keep only that line.
+    numeric: Vec<Multiaddr>,
 }
 
 impl AddressBook {
     /// Restores the book from `saved`, which is the result of [`AddressBook::remembered`] in an earlier run.
     pub(crate) fn new(saved: &[Multiaddr]) -> Self {
-        let (named, addresses) = saved
-            .iter()
-            .filter_map(|full_address| {
-                let text = full_address.to_string();
-                let (address, node) = text.rsplit_once("/p2p/")?;
-                let node = node.parse::<NodeId>().ok()?;
-                Some((node, address.parse::<Multiaddr>().ok()?))
-            })
-            .partition(|(_, address)| is_named(address));
-        Self {
-            addresses: Mutex::new(addresses),
-            named: Mutex::new(named),
+        let book = Self {
+            peers: Mutex::default(),
             added: Notify::new(),
+        };
+        for full_address in saved {
+            if let Some((address, node)) = full_address.to_string().rsplit_once("/p2p/")
+                && let (Ok(node), Ok(address)) = (node.parse(), address.parse())
+            {
+                book.remember(node, address);
+            }
         }
+        book
     }
 
+    /// Records that a peer was reached at `address`.
     pub(crate) fn remember(&self, node: NodeId, address: Multiaddr) {
-        let mut addresses = if is_named(&address) {
-            self.named.lock()
-        } else {
-            self.addresses.lock()
-        };
-        let has_capacity = addresses.len() < ADDRESSES_MAX || addresses.contains_key(&node);
-        if has_capacity && addresses.insert(node, address.clone()) != Some(address) {
+        self.update(node, |known| {
+            if is_named(&address) {
+                known.named = Some(address);
+                return;
+            }
+            known.numeric.retain(|other| *other != address);
+            known.numeric.push(address);
+            if known.numeric.len() > NUMERIC_MAX {
+                known.numeric.remove(0);
+            }
+        });
+    }
+
+    /// Adds the addresses at which a peer says that it listens. They displace the oldest of the others.
+    pub(crate) fn remember_advertised(&self, node: NodeId, mut advertised: Vec<Multiaddr>) {
+        advertised.retain(|address| {
+            AddressScope::of(address) == AddressScope::Routed && ip_of(address).is_some()
+        });
+        advertised.truncate(NUMERIC_MAX - 2);
+        self.update(node, |known| {
+            let last = known.numeric.pop();
+            advertised.retain(|address| Some(address) != last.as_ref());
+            known.numeric.retain(|other| !advertised.contains(other));
+            known.numeric.extend(advertised.into_iter().chain(last));
+            let excess = known.numeric.len().saturating_sub(NUMERIC_MAX);
+            known.numeric.drain(..excess);
+        });
+    }
+
+    fn update(&self, node: NodeId, change: impl FnOnce(&mut PeerAddresses)) {
+        let mut peers = self.peers.lock();
+        if peers.len() >= PEERS_MAX && !peers.contains_key(&node) {
+            return;
+        }
+        let known = peers.entry(node).or_default();
+        let before = known.clone();
+        change(known);
+        if *known != before {
             self.added.notify_one();
         }
     }
 
-    pub(crate) fn address_of(&self, node: &NodeId) -> Option<String> {
-        self.addresses.lock().get(node).map(ToString::to_string)
+    /// Returns the address at which a peer was last reached.
+    pub(crate) fn address_of(&self, node: &NodeId) -> Option<Multiaddr> {
+        self.peers.lock().get(node)?.numeric.last().cloned()
     }
 
-    /// Returns all addresses for saving. Host names come first, since older versions keep only a node's last address.
+    /// Returns all addresses for saving.
     pub(crate) fn remembered(&self) -> Vec<Multiaddr> {
-        let named = self.named.lock().clone();
-        let all = named.into_iter().chain(self.all());
-        all.filter_map(|(node, address)| with_peer_id(&address, &node))
-            .collect()
+        let mut all = Vec::new();
+        for (node, known) in self.peers.lock().iter() {
+            let addresses = known.named.iter().chain(&known.numeric);
+            all.extend(addresses.filter_map(|address| with_peer_id(address, node)));
+        }
+        all
     }
 
+    /// Returns the address at which each peer was last reached.
     pub(crate) fn all(&self) -> BTreeMap<NodeId, Multiaddr> {
-        self.addresses.lock().clone()
+        let peers = self.peers.lock();
+        peers
+            .iter()
+            .filter_map(|(node, known)| Some((*node, known.numeric.last()?.clone())))
+            .collect()
     }
 
     pub(crate) fn retain(&self, keep: impl Fn(&NodeId) -> bool) {
         // `keep` may wait for the lock on the cluster's state, so it runs without this one.
-        for addresses in [&self.addresses, &self.named] {
-            let nodes: Vec<NodeId> = addresses.lock().keys().copied().collect();
-            for node in nodes.iter().filter(|node| !keep(node)) {
-                addresses.lock().remove(node);
-            }
+        let nodes: Vec<NodeId> = self.peers.lock().keys().copied().collect();
+        for node in nodes.iter().filter(|node| !keep(node)) {
+            self.peers.lock().remove(node);
         }
     }
 }
@@ -185,7 +227,7 @@ pub(crate) fn ticket_addresses(
         if context.is_open(&node) || context.view.is_temporary(node) {
             return None;
         }
-        let reached_at = book.addresses.lock().get(&node).cloned();
+        let reached_at = book.address_of(&node);
         let mut known = vec![reached_at.filter(is_public)?];
         if let Some(contact) = context.view.directory().contact(node) {
             known.extend(contact.addresses.iter().cloned());
@@ -334,4 +376,53 @@ impl AddressScope {
     }
 }
 
-const ADDRESSES_MAX: usize = 1024;
+const PEERS_MAX: usize = 1024;
+/// With the host name, these are as many addresses as the dialer keeps for a peer.
+const NUMERIC_MAX: usize = 7;
+
+#[cfg(test)]
+mod tests {
+    use attic_p2p::identity::Identity;
+
+    use super::*;
+
+    fn address(text: &str) -> Multiaddr {
+        format!("{text}/tcp/7746").parse().unwrap()
+    }
+
+    #[test]
+    fn all_addresses_of_a_peer_outlast_a_restart() {
+        let node = Identity::from_seed([1; 32]).node_id();
+        let [named, private, public, loopback] = [
+            "/dns4/example.org",
+            "/ip4/10.0.0.1",
+            "/ip4/192.0.2.1",
+            "/ip4/127.0.0.1",
+        ]
+        .map(address);
+        let book = AddressBook::new(&[]);
+        book.remember(node, public.clone());
+        book.remember_advertised(node, vec![private.clone(), loopback]);
+        book.remember(node, named.clone());
+
+        let restarted = AddressBook::new(&book.remembered());
+        assert_eq!(restarted.address_of(&node), Some(public.clone()));
+        let expected = [named, private, public].map(|one| with_peer_id(&one, &node).unwrap());
+        assert_eq!(restarted.remembered(), expected);
+    }
+
+    #[test]
+    fn a_roaming_peer_displaces_its_oldest_addresses() {
+        let node = Identity::from_seed([1; 32]).node_id();
+        let book = AddressBook::new(&[]);
+        let reached = address("/ip4/192.0.2.1");
+        book.remember(node, reached.clone());
+        for network in 0..20 {
+            book.remember_advertised(node, vec![address(&format!("/ip4/10.0.{network}.1"))]);
+        }
+        let all = book.remembered();
+        assert_eq!(all.len(), NUMERIC_MAX);
+        assert!(all[0].to_string().starts_with("/ip4/10.0.14.1/"));
+        assert_eq!(book.address_of(&node), Some(reached));
+    }
+}

@@ -40,6 +40,8 @@ pub(crate) enum ReactorEvent {
     PeerDown(NodeId),
     /// A node was reached at this address.
     PeerReached(NodeId, attic_p2p::Multiaddr),
+    /// A node says that it listens at these addresses.
+    PeerAdvertised(NodeId, Vec<attic_p2p::Multiaddr>),
     /// A peer has sent a request that is not for the replica.
     PeerQuery {
         from: NodeId,
@@ -257,6 +259,9 @@ impl ReplicaDriver {
             NetworkEvent::AddressLearned { node, address } => {
                 self.pending.push(ReactorEvent::PeerReached(node, address))
             }
+            NetworkEvent::AddressesAdvertised { node, addresses } => self
+                .pending
+                .push(ReactorEvent::PeerAdvertised(node, addresses)),
             NetworkEvent::Gossip {
                 from, bytes, token, ..
             } => {

@@ -61,6 +61,9 @@ async fn handle_queue(
                 tracing::info!(%node, "a member disconnected");
             }
             ReactorEvent::PeerReached(node, address) => cluster.addresses.remember(node, address),
+            ReactorEvent::PeerAdvertised(node, addresses) => {
+                cluster.addresses.remember_advertised(node, addresses);
+            }
             ReactorEvent::PeerQuery { from, query, reply } => {
                 let services = Arc::clone(&services);
                 let cluster = Arc::clone(&cluster);

@@ -109,7 +109,7 @@ fn peer_view(cluster: &Cluster, node: NodeId, facts: &KnownPeerFacts, started_at
         node,
         name,
         version,
-        address: address.or_else(|| cluster.addresses.address_of(&node)),
+        address: address.or_else(|| Some(cluster.addresses.address_of(&node)?.to_string())),
         direction: peer.map(|peer| match peer.direction {
             NetworkDirection::Inbound => ConnectionDirection::Inbound,
             NetworkDirection::Outbound => ConnectionDirection::Outbound,

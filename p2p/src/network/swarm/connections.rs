@@ -168,6 +168,9 @@ impl SwarmTask<'_> {
         } else {
             dialer.dial_soon(now, node);
         }
+        let addresses = listening.clone();
+        let advertised = NetworkEvent::AddressesAdvertised { node, addresses };
+        self.state.to_node.offer(advertised);
         peer.record_identity(&info.agent_version, listening);
         // These are an address with a host name and, if the peer dialed in, its listen address on the IP it came from.
         let worth_saving = [
