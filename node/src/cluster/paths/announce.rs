@@ -187,6 +187,11 @@ impl PathAnnouncer {
         };
         if cause == AnnounceCause::Pushed {
             let at = self.view.push_time(cache.id, hash, now());
+            // The push may have waited in the outbox, so its own time stands unless the clock is known to be behind.
+            let corrected = UnixTime(self.view.time_of_use(now().0));
+            if corrected > now() {
+                record.used_at = corrected;
+            }
             // Members credit a `Push` record without `pushers` to its author, which is right only if this node took the
             // path from an upstream cache. Otherwise the push is written as a `Repeat`, which credits nobody.
             let is_of_unknown_member =

@@ -59,8 +59,30 @@ impl DirectoryView {
 
     /// Returns whether segments of a log up to `seq` are still to come. None come from a banned node or a dropped log.
     pub(crate) fn is_missing(&self, node: NodeId, seq: u64) -> bool {
-        let end = self.directory().seq(node);
-        end < seq && !self.is_excluded(node) && !self.is_forgotten(node)
+        self.would_accept(node, seq) && !self.is_revoked(node)
+    }
+
+    /// Returns whether this node's copy of a log ends before `seq` and may still grow, as a revoked member's may.
+    pub(crate) fn would_accept(&self, node: NodeId, seq: u64) -> bool {
+        let directory = self.directory();
+        directory.seq(node) < seq && !directory.has_forked(node) && !directory.is_forgotten(node)
+    }
+
+    /// Returns the time for a use of a path: this node's clock, unless the logs show that it is behind. One member whose
+    /// clock is ahead does not count, unless this node's own log is ahead of its clock too.
+    pub(crate) fn time_of_use(&self, now: u64) -> u64 {
+        let directory = self.directory();
+        let written_at = |node| directory.hlc(node) / 1000;
+        let others = directory.current_members().map(|member| member.node);
+        let mut times: Vec<u64> = others
+            .filter(|node| *node != self.me)
+            .map(written_at)
+            .collect();
+        times.sort_unstable();
+        if written_at(self.me) <= now {
+            times.pop();
+        }
+        times.pop().unwrap_or(0).max(now)
     }
 
     /// Returns the number of the last segment of this node's log.

@@ -134,9 +134,15 @@ impl PathRetention {
     ) -> Result<PendingCommit, ExpireError> {
         let gap = touch_interval(period).as_secs();
         let now = unix_now();
+        let clock_behind = self.view.time_of_use(now) - now;
         let mut hours = BTreeMap::<u32, Vec<PathTag>>::new();
         for (hash, used_at) in uses {
-            let used_at = used_at.min(now);
+            // A use that is dated after a clock that is behind was noted while that clock was still right.
+            let used_at = if used_at <= now {
+                used_at + clock_behind
+            } else {
+                used_at.min(now + clock_behind)
+            };
             let is_new = |known: u64| used_at >= known.saturating_add(gap);
             if is_new(self.view.touched_at(cache.id, &hash).0)
                 && let Some(known) = self.view.path_use(cache.id, &hash)?
