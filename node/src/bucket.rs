@@ -17,11 +17,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant, SystemTime};
 
 use attic_p2p::ids::{ClusterId, ManifestId, NodeId};
-use attic_p2p::journal::{ENTRY_LEN_MAX, JournalEntry};
+use attic_p2p::journal::{ENTRY_LEN_MAX, JOURNALS, JournalEntry};
 use attic_p2p::link::Reachability;
 use attic_p2p::signed::Signed;
 use attic_store::bucket::pack::{BucketLocation, BuiltPack, PackContents, is_manifest};
-use attic_store::bucket::{Bucket, BucketError, BucketIndex, for_each_object};
+use attic_store::bucket::{Bucket, BucketError, BucketIndex, ListedObject, for_each_object};
 use attic_store::{ChunkId, LocatorError, PackId};
 use bytes::Bytes;
 use futures::stream::{self, BoxStream, StreamExt};
@@ -68,6 +68,8 @@ pub(crate) struct SharedBucket {
     pub(crate) own_entry: Mutex<Option<String>>,
     /// Whether this node has read the members' changes from the journals since startup, or has tried and failed.
     pub(crate) has_read_journals: AtomicBool,
+    /// The former keepers whose journals this node has read to the end since startup.
+    pub(crate) finished_journals: Mutex<BTreeSet<NodeId>>,
     /// For each keeper, the entry of its journal up to which all packs are indexed.
     read: Mutex<BTreeMap<NodeId, String>>,
     dir: PathBuf,
@@ -120,6 +122,7 @@ impl SharedBucket {
             losses: LossTracker::open(dir, format!("{name} {endpoint}")),
             own_entry: Mutex::default(),
             has_read_journals: AtomicBool::new(false),
+            finished_journals: Mutex::default(),
             name,
             cluster,
             index,
@@ -410,6 +413,15 @@ pub(crate) async fn keys(remote: &dyn Bucket, prefix: &str) -> Result<Vec<String
     Ok(keys)
 }
 
+/// The entries of all journals, in the order of their keys.
+pub(crate) async fn list_journals(remote: &dyn Bucket) -> Result<Vec<ListedObject>, BucketError> {
+    let mut entries = Vec::new();
+    for_each_object(remote, JOURNALS, None, |object| entries.push(object)).await?;
+    // Some tools create placeholder objects for directories.
+    entries.retain(|entry| !entry.key.ends_with('/'));
+    Ok(entries)
+}
+
 /// Reads an entry of a keeper's journal. Logs and returns `None` if it is invalid.
 ///
 /// **Errors**: bucket errors, including a missing object.
@@ -428,7 +440,7 @@ pub(crate) async fn read_journal_entry(
     Ok(entry)
 }
 
-const REQUESTS_MAX: usize = 16;
+pub(crate) const REQUESTS_MAX: usize = 16;
 /// The index is flushed after this many packs. After a crash, each unflushed pack costs one request.
 const UNSAVED_PACKS_MAX: u64 = 32;
 /// No object has this key. A probe requests it if no journal entry is known.

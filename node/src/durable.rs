@@ -24,7 +24,7 @@ pub(crate) mod check;
 pub(crate) mod collect;
 pub(crate) mod index;
 pub(crate) mod journal;
-mod journal_logs;
+pub(crate) mod journal_logs;
 mod lost_paths;
 mod missing_nars;
 mod missing_segments;

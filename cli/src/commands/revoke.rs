@@ -10,7 +10,7 @@ use crate::context::Context;
 use crate::exit::Result;
 use crate::format::count;
 use crate::input::members::{find_member, name_of, peers_in_cluster, short_id};
-use crate::show::cluster::{advise_rotation, name_or_id};
+use crate::show::cluster::{advise_rotation, name_or_id, warn_of_missing_keeper};
 use crate::ui::{Ui, inline};
 
 pub(super) async fn run(context: &Context, args: &RevokeArgs) -> Result<()> {
@@ -38,7 +38,7 @@ pub(super) async fn run(context: &Context, args: &RevokeArgs) -> Result<()> {
             "node": node.to_string(), "tickets_withdrawn": withdrawn, "caches": reply.caches,
             "keys_to_rotate": reply.keys_to_rotate, "was_admin": reply.was_admin,
             "open_tickets": reply.open_tickets, "unheard": reply.unheard,
-            "without_copy": reply.without_copy,
+            "without_copy": reply.without_copy, "lacks_keeper": reply.lacks_keeper,
         }));
     }
     let member = name_or_id(ui, node, name);
@@ -48,6 +48,9 @@ pub(super) async fn run(context: &Context, args: &RevokeArgs) -> Result<()> {
         ui.note(format_args!(
             "✅ Revoked {member}; no node of the cluster talks to it any more"
         ));
+    }
+    if reply.lacks_keeper {
+        warn_of_missing_keeper(ui);
     }
     warn_of_lost(ui, &reply.without_copy);
     if reply.tickets_withdrawn > 0 {
@@ -90,6 +93,13 @@ pub(super) async fn run(context: &Context, args: &RevokeArgs) -> Result<()> {
 }
 
 fn warn_of_lost(ui: &Ui, lost: &LostPaths) {
+    if lost.unchecked > 0 {
+        ui.note(format_args!(
+            "Still checking whether a copy is left of {}; {} will tell",
+            count(lost.unchecked, "path"),
+            ui.command("status")
+        ));
+    }
     let Some(first) = lost.paths.first() else {
         return;
     };

@@ -61,6 +61,11 @@ pub(super) async fn quarantine(context: &Context, args: &QuarantineArgs) -> Resu
     };
     let removed = removal.run(context, &pushed.paths).await;
     list_doubtful(&context.ui, &args.cache, &of_member);
+    if of_member.has_unread_journal {
+        let ui = &context.ui;
+        ui.warn("that member's journal in the bucket has not been read yet, and may have more of its pushes");
+        ui.hint("run this again once this node has `[s3]` and reaches the bucket");
+    }
     print_members(context, "did not answer", &pushed.silent).await?;
     print_members(context, "has records of recent pushes only", &pushed.cut).await?;
     removed?;

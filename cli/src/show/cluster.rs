@@ -164,3 +164,8 @@ pub(crate) fn advise_rotation(ui: &Ui, node: impl Display, caches: &[impl Displa
         ));
     }
 }
+
+pub(crate) fn warn_of_missing_keeper(ui: &Ui) {
+    ui.warn("the cluster has paths in a bucket, but no keeper with that bucket is there, so nothing is read from it or written to it");
+    ui.hint("unless that keeper comes back, add its `[s3]` section to this node's configuration, and restart the node");
+}

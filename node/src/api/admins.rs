@@ -98,6 +98,9 @@ pub struct RestoreReply {
     pub name: String,
     /// Local caches that were renamed on joining.
     pub renamed: Vec<RenamedCache>,
+    /// Whether the cluster has durable paths, but neither this node nor a connected keeper has a bucket.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub lacks_keeper: bool,
 }
 
 /// A request to move all caches into a new cluster with new keys, as after a theft of the cluster key.

@@ -408,6 +408,12 @@ pub struct ClusterStatus {
     /// Whether this node or a keeper has a bucket.
     #[serde(default)]
     pub has_bucket: bool,
+    /// Whether the cluster has durable paths, but no keeper with a bucket.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub lacks_keeper: bool,
+    /// The number of keepers that have left, been revoked or lost that role.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub former_keepers: u64,
     /// Members that will be shut out unless an administrator renews their certificates.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub lapsing: Vec<String>,
@@ -468,6 +474,9 @@ pub struct RevokeReply {
     /// The paths that have no copy now.
     #[serde(default, skip_serializing_if = "is_default")]
     pub without_copy: LostPaths,
+    /// See [`ClusterStatus::lacks_keeper`].
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub lacks_keeper: bool,
 }
 
 /// The paths that no member has, whether online or not, and that neither the bucket nor an upstream has.
@@ -477,6 +486,9 @@ pub struct LostPaths {
     pub count: u64,
     /// Up to 1,000 of them.
     pub paths: Vec<LostPath>,
+    /// The number of further paths of which no copy is known, but for which the node has yet to look everywhere.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub unchecked: u64,
 }
 
 /// A path that a cache lists, and cannot serve.

@@ -54,6 +54,9 @@ pub struct MemberPushes {
     /// Whether there are other members and none was reached, so that they may know of more pushes.
     #[serde(default, skip_serializing_if = "is_default")]
     pub may_be_incomplete: bool,
+    /// Whether the member was a keeper whose journal in the bucket is unread, and may have more pushes.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub has_unread_journal: bool,
 }
 
 /// A candidate for resolving a node name or an id prefix that a user has typed.

@@ -14,6 +14,7 @@ use std::time::Instant;
 use attic_p2p::collector::ListedPack;
 use attic_p2p::ids::NodeId;
 use attic_p2p::journal::{JournalEntry, journal_prefix, key_before_entry};
+use attic_p2p::membership::time::UnixTime;
 use attic_store::PackId;
 use attic_store::bucket::pack::{
     FooterParseResult, PACK_END_LEN, PACKS, PackContents, read_pack_end,
@@ -194,10 +195,12 @@ impl SharedBucket {
     }
 
     /// A full listing skips entries, but their log segments are still needed. Reads the next such batch after `after`.
+    /// All entries of a former keeper count as skipped. Those from `revoked_at` on, by the bucket's clock, are ignored.
     pub(crate) async fn read_skipped_entries(
         self: &Arc<Self>,
         keeper: NodeId,
         after: Option<String>,
+        revoked_at: Option<UnixTime>,
     ) -> Result<Option<JournaledSegments>, BucketError> {
         let end = self.journal_end(&keeper);
         let from = after
@@ -205,12 +208,15 @@ impl SharedBucket {
             .unwrap_or_else(|| key_before_entry(&keeper, 0));
         let page = list_entries_after(&*self.remote, &keeper, &from, 1).await?;
         let mut skipped = page.objects;
-        skipped.retain(|entry| Some(&entry.key) <= end.as_ref());
+        skipped.retain(|entry| end.as_ref().is_none_or(|end| entry.key <= *end));
         skipped.truncate(SKIPPED_BATCH_LEN);
         let Some(entries) = batches_by_size(&skipped).next() else {
             return Ok(None);
         };
-        let (span, _) = self.read_entries(keeper, after, entries).await?;
+        let mut trusted = entries.to_vec();
+        trusted.retain(|entry| revoked_at.is_none_or(|at| unix_time(entry.modified) < at));
+        let (mut span, _) = self.read_entries(keeper, after, &trusted).await?;
+        span.last = last_key(entries);
         Ok(Some(span))
     }
 
@@ -224,7 +230,6 @@ impl SharedBucket {
             .iter()
             .map(|entry| (keeper, entry.key.clone()))
             .collect();
-        let last = keys.last().map(|(_, key)| key.clone()).unwrap_or_default();
         let mut reads = fan_out(self, keys, |shared, (keeper, key)| async move {
             shared.read_entry(&keeper, &key).await
         });
@@ -241,7 +246,7 @@ impl SharedBucket {
         let span = JournaledSegments {
             keeper,
             after,
-            last,
+            last: last_key(entries),
             segments,
         };
         Ok((span, packs))
@@ -341,6 +346,11 @@ impl SharedBucket {
             reason: "not a complete pack".to_owned(),
         })
     }
+}
+
+fn last_key(entries: &[ListedObject]) -> String {
+    let last = entries.last();
+    last.map(|entry| entry.key.clone()).unwrap_or_default()
 }
 
 /// Splits `entries` into consecutive batches of about `BATCH_BYTES_MAX` bytes, which are read into memory together.

@@ -5,6 +5,8 @@
 //! For each journal, this node has a *position*: the entry up to which it has all segments. The position advances as
 //! the `BucketIndexer` reads entries to find new data. When that lists the bucket instead, it skips entries. Those are
 //! read here, unless their keeper is connected: then the replica *compares* logs with it and fetches what is missing.
+//!
+//! A former keeper's journal may have records that no member has received, so each keeper reads it to its end.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -67,8 +69,17 @@ pub(super) struct JournalLogReader {
     /// The segments that were read from the journals and that the replica does not have yet.
     missing: UnappliedSegments,
     has_unapplied: bool,
+    former: Option<FormerJournal>,
     saved: BTreeMap<NodeId, String>,
     save_at: Instant,
+}
+
+/// The journal of a former keeper that is being read. Its segments are kept apart from the others, because a thief may
+/// have added some that never fit, which would keep all positions from being saved.
+struct FormerJournal {
+    keeper: NodeId,
+    position: Option<String>,
+    missing: UnappliedSegments,
 }
 
 impl JournalLogReader {
@@ -86,6 +97,7 @@ impl JournalLogReader {
             unconfirmed: BTreeMap::new(),
             missing: UnappliedSegments::default(),
             has_unapplied: false,
+            former: None,
             saved,
             save_at: Instant::now(),
         }
@@ -93,11 +105,9 @@ impl JournalLogReader {
 
     /// Queues the segments of the entries that follow `span.after`. The position advances only if it has reached that.
     pub(super) fn add(&mut self, span: JournaledSegments) {
-        for bytes in span.segments {
-            if let Ok(segment) = Segment::decode(bytes.into()) {
-                self.missing.add(&self.writer.context.view, &segment);
-                self.has_unapplied = true;
-            }
+        for segment in decode(span.segments) {
+            self.missing.add(&self.writer.context.view, &segment);
+            self.has_unapplied = true;
         }
         if self.positions.get(&span.keeper) >= span.after.as_ref() {
             self.advance(span.keeper, span.last);
@@ -128,7 +138,49 @@ impl JournalLogReader {
         }
         self.confirm_positions();
         let route = LogUpdateSource::current(&self.writer.context);
-        self.catch_up(keepers, route).await
+        let has_more = self.catch_up(keepers, route).await?;
+        Ok(self.read_former_journals(keepers).await? || has_more)
+    }
+
+    /// Reads the next entries of a former keeper's journal. Returns whether there may be more.
+    async fn read_former_journals(&mut self, keepers: &[NodeId]) -> Result<bool, BucketError> {
+        let writer = Arc::clone(&self.writer);
+        let BucketUploader {
+            bucket, context, ..
+        } = &*writer;
+        let view = &context.view;
+        // A member can become a keeper again, and continue its journal.
+        let finished = &bucket.finished_journals;
+        finished.lock().retain(|node| !keepers.contains(node));
+        if !context.is_keeper() || view.is_temporary(context.me) {
+            return Ok(false);
+        }
+        for keeper in view.unread_journals() {
+            let resumed = self.former.take().filter(|former| former.keeper == keeper);
+            let former = self.former.insert(resumed.unwrap_or_else(|| FormerJournal {
+                keeper,
+                position: self.positions.get(&keeper).cloned(),
+                missing: UnappliedSegments::default(),
+            }));
+            let revoked_at = view.directory().revoked_at(keeper);
+            let read = bucket.read_skipped_entries(keeper, former.position.clone(), revoked_at);
+            if let Some(span) = read.await? {
+                for segment in decode(span.segments) {
+                    former.missing.add(view, &segment);
+                }
+                former.position = Some(span.last);
+                return Ok(true);
+            }
+            former.missing.apply(view, &writer.log).await;
+            if former.missing.drop_arrived(view) == 0
+                && let Some(end) = former.position.take()
+            {
+                self.advance(keeper, end);
+            }
+            self.former = None;
+            finished.lock().insert(keeper);
+        }
+        Ok(false)
     }
 
     /// Advances the positions towards the journals' known ends. Returns whether there is more to read.
@@ -159,7 +211,10 @@ impl JournalLogReader {
             if context.is_open(&keeper) {
                 self.compare_with(keeper, end).await;
             } else if must_read
-                && let Some(span) = writer.bucket.read_skipped_entries(keeper, position).await?
+                && let Some(span) = writer
+                    .bucket
+                    .read_skipped_entries(keeper, position, None)
+                    .await?
             {
                 // The local logs count as incomplete until the indexer has read the rest.
                 context.view.replica().set_reading_bucket(true);
@@ -214,6 +269,12 @@ impl JournalLogReader {
             *position = to;
         }
     }
+}
+
+/// Decodes the segments of a journal entry, and skips damaged ones. Their signatures are not checked.
+pub(crate) fn decode(segments: Vec<Vec<u8>>) -> impl Iterator<Item = Segment> {
+    let segments = segments.into_iter();
+    segments.filter_map(|bytes| Segment::decode(bytes.into()).ok())
 }
 
 /// This file has one line for each journal, with the key of the entry at its position.

@@ -18,10 +18,11 @@ use crate::cluster::replica::writer::LogWriter;
 pub(super) struct UnappliedSegments(BTreeMap<(NodeId, u64), Bytes>);
 
 impl UnappliedSegments {
-    /// Keeps the segment if it is missing from the logs.
+    /// Keeps the segment if it is missing from the logs. A revoked member's segment is kept too, so the caller must
+    /// know that a keeper has journaled it.
     pub(super) fn add(&mut self, view: &DirectoryView, segment: &Segment) {
         let head = segment.head();
-        if view.is_missing(head.node, head.seq) {
+        if view.would_accept(head.node, head.seq) {
             let key = (head.node, head.seq);
             self.0.insert(key, segment.bytes().clone());
         }
@@ -29,7 +30,8 @@ impl UnappliedSegments {
 
     /// Drops the segments that the logs have by now, and returns how many are left.
     pub(super) fn drop_arrived(&mut self, view: &DirectoryView) -> usize {
-        self.0.retain(|(node, seq), _| view.is_missing(*node, *seq));
+        self.0
+            .retain(|(node, seq), _| view.would_accept(*node, *seq));
         self.0.len()
     }
 

@@ -267,7 +267,9 @@ impl Cluster {
     /// demand, so for one without an open connection they come from its `contact` record in the logs.
     pub(crate) fn label_of(&self, node: NodeId) -> NodeLabel {
         let reported = self.names.current_label(&self.context.network, node);
-        if !self.context.network.is_dialing_on_demand() || self.context.is_open(&node) {
+        // A member that this node has never met is known only by its contact record.
+        let is_current = !self.context.network.is_dialing_on_demand() && reported.name.is_some();
+        if is_current || self.context.is_open(&node) {
             return reported;
         }
         match self.view.directory().contact(node) {

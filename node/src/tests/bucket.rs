@@ -39,6 +39,7 @@ use crate::tests::world::{TestFetcher, noise, until, wait_for_sources};
 
 mod delegated;
 mod emptied;
+mod former;
 mod lost_packs;
 mod news;
 mod outage;

@@ -184,6 +184,19 @@ impl Directory {
         location.is_some_and(|(author, position)| self.is_durable_at(author, position))
     }
 
+    /// Like [`is_durable`](Self::is_durable), but the keeper may have been revoked since.
+    pub fn was_declared_durable(&self, dot: RecordId) -> bool {
+        self.locate(&dot).is_some_and(|(author, position)| {
+            self.declarers(author, position)
+                .any(|node| self.was_ever_keeper(node))
+        })
+    }
+
+    /// Whether any log declares a record durable.
+    pub fn has_durable_records(&self) -> bool {
+        self.durable.len() > 0
+    }
+
     /// Up to `limit` hash parts after `after`, in order, each with its live records that are not
     /// durable. Signatures are not checked.
     pub fn non_durable_paths(
@@ -214,9 +227,15 @@ impl Directory {
     }
 
     fn is_durable_at(&self, author: u32, position: RecordPosition) -> bool {
+        self.declarers(author, position)
+            .any(|node| self.is_keeper(node))
+    }
+
+    /// The nodes that have declared a record durable, whether or not they may.
+    fn declarers(&self, author: u32, position: RecordPosition) -> impl Iterator<Item = NodeId> {
         self.durable
             .with_prefix((author, position), |row| (row.author, row.position))
-            .any(|durable| self.is_keeper(self.nodes.name(durable.by)))
+            .map(|durable| self.nodes.name(durable.by))
     }
 
     /// The segment in which `node` last published a path, removed or not. `None` if the path is not in its log.

@@ -68,6 +68,12 @@ impl Directory {
         self.is_subject_revoked(RevokeTarget::Node(node))
     }
 
+    /// When `node` was first revoked, by the administrator's clock.
+    pub fn revoked_at(&self, node: NodeId) -> Option<UnixTime> {
+        let revocations = self.revocations_of(RevokeTarget::Node(node));
+        revocations.map(|revocation| revocation.at).min()
+    }
+
     /// When `node` announced that it left. `None` if it never left or has rejoined.
     pub fn left_at(&self, node: NodeId) -> Option<UnixTime> {
         self.author(node)?.derived.left_at
@@ -145,10 +151,13 @@ impl Directory {
 
     /// Whether `node` is or was a keeper, and is not revoked. What a former keeper stored in the bucket still counts.
     pub fn is_keeper(&self, node: NodeId) -> bool {
-        !self.is_revoked(node)
-            && self
-                .certificates(node)
-                .any(|signed| signed.value().role == Role::Keeper)
+        !self.is_revoked(node) && self.was_ever_keeper(node)
+    }
+
+    /// Whether `node` has ever had a keeper's certificate, even if it is revoked.
+    pub fn was_ever_keeper(&self, node: NodeId) -> bool {
+        self.certificates(node)
+            .any(|signed| signed.value().role == Role::Keeper)
     }
 
     /// Whether `signed` is a certificate for `author` that chains to the cluster key.

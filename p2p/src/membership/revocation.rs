@@ -36,7 +36,7 @@ pub struct Revocation {
     pub subject: RevokeTarget,
     /// For a node, the *cut* of its replicated log: the number of its last batch of records to count. `None` keeps all.
     pub upto_seq: Option<u64>,
-    /// The time of revocation. Informational only.
+    /// The time of revocation. Entries that a revoked keeper adds to its journal from then on are ignored.
     pub at: UnixTime,
 }
 

@@ -13,6 +13,7 @@ use crate::exit::{CliError, Result};
 use crate::files::{self, SecretReaders};
 use crate::format::count;
 use crate::machine::refresh;
+use crate::show::cluster::warn_of_missing_keeper;
 
 /// Writes the backup, and lets the node record that one exists. Overwrites only a backup of the same cluster key.
 pub(super) async fn write(context: &Context, file: &Path) -> Result<()> {
@@ -79,6 +80,9 @@ pub(super) async fn restore(context: &Context, backup: &BackupText, args: JsonAr
                 cache.from, cache.to
             ));
         }
+        if reply.lacks_keeper {
+            warn_of_missing_keeper(ui);
+        }
         ui.hint(format_args!(
             "if a machine is lost, shut it out: {}",
             ui.command("revoke NODE")
@@ -116,7 +120,7 @@ pub(super) async fn refound(
             ui.warn(format_args!("{lost} could not be fetched"));
         }
         ui.note("Write a new backup, and print tickets. Until this is run on it, each other machine trusts the old keys:");
-        ui.note("sudo attic-node uninstall --purge && sudo attic-node install TICKET");
+        ui.note("sudo attic-node uninstall --purge | xargs -r sudo attic-node install TICKET");
     }
     refresh(ui, &client, &[]).await
 }

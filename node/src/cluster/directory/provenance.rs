@@ -163,7 +163,9 @@ impl ChunkReuseChecker {
                 || (may_read_known && (knows_all || self.view.may_read_every_cache(node)))
         };
         let mut dots = self.view.dots_of_object(cache, object).into_iter();
-        dots.any(|dot| may_read_all(dot.node) || self.view.directory().is_durable(dot))
+        // A revoked keeper's word still counts here, or the paths that only the bucket has could not be read. A thief
+        // gains nothing from that, since a keeper has the key of the whole bucket.
+        dots.any(|dot| may_read_all(dot.node) || self.view.directory().was_declared_durable(dot))
     }
 
     /// Returns whether a local NAR belongs to a cache: a local path of the cache has it, or its announcer can read it

@@ -125,6 +125,14 @@ impl ClusterContext {
             .any(|node| self.view.may_sign(node, cache))
     }
 
+    /// Returns whether paths were made durable, but neither this node nor a connected keeper has a bucket.
+    pub(crate) fn is_bucket_out_of_reach(&self) -> bool {
+        let keepers = self.view.other_keepers_with_bucket();
+        self.local.bucket.get().is_none()
+            && !keepers.iter().any(|keeper| self.is_connected(keeper))
+            && self.view.directory().has_durable_records()
+    }
+
     pub(crate) fn is_keeper(&self) -> bool {
         self.local.bucket.get().is_some() && self.view.acts_as_keeper(self.me)
     }

@@ -20,11 +20,11 @@ use attic_p2p::collector::{
 };
 use attic_p2p::ids::{NodeId, RecordId};
 use attic_p2p::journal::{
-    CONDEMNATIONS, Condemnations, JOURNALS, JournalEntry, newest_condemnations, parse_entry_key,
+    CONDEMNATIONS, Condemnations, JournalEntry, newest_condemnations, parse_entry_key,
 };
-use attic_p2p::segment::Segment;
+use attic_p2p::membership::time::UnixTime;
 use attic_p2p::signed::Signed;
-use attic_store::bucket::BucketError;
+use attic_store::bucket::{BucketError, ListedObject};
 use attic_store::{PackId, StorePath};
 use futures::StreamExt;
 use thiserror::Error;
@@ -32,13 +32,14 @@ use tokio::task::block_in_place;
 use tokio::time::sleep;
 
 use crate::api::bucket::{BucketGcReply, BucketGcRequest, PackTotals};
-use crate::bucket::clock::server_time;
-use crate::bucket::{SharedBucket, fan_out, keys};
+use crate::bucket::clock::{server_time, unix_time};
+use crate::bucket::{SharedBucket, fan_out, keys, list_journals};
 use crate::cluster::directory::view::{PathKey, key_of};
 use crate::cluster::membership::members::now;
 use crate::durable::backlog::WriteError;
 use crate::durable::collect::dead_packs::{DeadPack, read_dead_packs, write_dead_packs};
 use crate::durable::collect::journal_cache::JournalCache;
+use crate::durable::journal_logs::decode;
 use crate::durable::write_behind::{BucketUploader, read_condemnations};
 use crate::sys::clock::unix_now;
 use crate::sys::file::FileError;
@@ -192,18 +193,17 @@ impl CollectionRun<'_> {
 
     /// Lists the journals, reads the new entries, and adds their segments to this node's copy of the logs.
     async fn read_journals(&self, journals: &mut JournalCache) -> Result<(), CollectError> {
-        let mut keys = keys(&*self.bucket.remote, JOURNALS).await?;
+        let mut listed = list_journals(&*self.bucket.remote).await?;
         // Damaged entries may have been repaired.
         journals.damaged.clear();
-        // Some tools create placeholder objects for directories.
-        keys.retain(|key| !journals.read_keys.contains(key) && !key.ends_with('/'));
-        let mut entries = fan_out(self.bucket, keys, |bucket, key| async move {
-            match parse_entry_key(&key) {
-                Some((keeper, _)) => bucket.read_entry(&keeper, &key).await,
+        listed.retain(|object| !journals.read_keys.contains(&object.key));
+        let mut entries = fan_out(self.bucket, listed, |bucket, object| async move {
+            match parse_entry_key(&object.key) {
+                Some((keeper, _)) => bucket.read_entry(&keeper, &object.key).await,
                 None => Ok(None),
             }
         });
-        while let Some((key, entry)) = entries.next().await {
+        while let Some((ListedObject { key, modified, .. }, entry)) = entries.next().await {
             let Some(entry) = entry? else {
                 journals.damaged.insert(key);
                 continue;
@@ -211,7 +211,7 @@ impl CollectionRun<'_> {
             for reference in &entry.references {
                 journals.references.add(reference)?;
             }
-            self.record_segments(journals, entry);
+            self.record_segments(journals, entry, unix_time(modified));
             journals.read_keys.insert(key);
         }
         let view = &self.writer.context.view;
@@ -220,18 +220,27 @@ impl CollectionRun<'_> {
     }
 
     /// Notes how far the journals reach in each member's log (`journaled`), and keeps the segments this node lacks.
-    fn record_segments(&self, journals: &mut JournalCache, entry: JournalEntry) {
+    fn record_segments(
+        &self,
+        journals: &mut JournalCache,
+        entry: JournalEntry,
+        written_at: UnixTime,
+    ) {
+        let view = &self.writer.context.view;
         // A member that is no keeper could journal forged segments, to make this node seem behind and stop collecting.
-        let is_from_keeper = self.writer.context.view.is_keeper(entry.keeper);
-        let segments = entry.segments.into_iter();
-        for segment in segments.filter_map(|bytes| Segment::decode(bytes.into()).ok()) {
+        let is_from_keeper = view.is_keeper(entry.keeper);
+        // A thief with the bucket's key must not be able to continue a revoked member's log.
+        let may_have_revoked = view.was_keeper_at(entry.keeper, written_at);
+        for segment in decode(entry.segments) {
             let node = segment.head().node;
             let seq = segment.head().seq;
             if is_from_keeper {
                 let journaled = journals.journaled.entry(node).or_default();
                 *journaled = seq.max(*journaled);
             }
-            journals.missing.add(&self.writer.context.view, &segment);
+            if may_have_revoked || !view.is_revoked(node) {
+                journals.missing.add(view, &segment);
+            }
         }
     }
 

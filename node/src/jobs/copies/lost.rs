@@ -8,6 +8,7 @@ use attic_store::{StorePath, StorePathHash};
 use crate::api::cluster::{LostPath, LostPaths};
 use crate::caches::SharedCache;
 use crate::cluster::directory::provenance::is_upstream;
+use crate::cluster::directory::view::PathKey;
 use crate::cluster::membership::members::now;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::paths::eviction::is_standalone;
@@ -17,12 +18,17 @@ use crate::cluster::paths::promises::shortage::LostPathList;
 /// Scans the directory, and stores the result for [`lost_paths`].
 pub(crate) fn count_lost(promises: &PromiseLedger) {
     let context = &promises.context;
-    let mut lost = LostPathList::default();
+    let search = SearchState::current(context);
+    let mut lost = LostPathList {
+        is_certain: true,
+        ..LostPathList::default()
+    };
     for cache in context.local.caches.shared() {
         for hash in context.view.hashes(cache.id) {
-            if path_if_lost(context, &cache, hash).is_none() {
+            if path_without_copy(context, &cache, hash).is_none() {
                 continue;
             }
+            lost.is_certain &= search.is_complete_for(context, (cache.id, hash));
             if lost.listed.len() < LISTED_MAX {
                 lost.listed.push((cache.id, hash));
             } else {
@@ -33,32 +39,81 @@ pub(crate) fn count_lost(promises: &PromiseLedger) {
     promises.shortage.set_lost(lost);
 }
 
-/// Returns the lost paths of the last count, without those that were pushed or removed since.
+/// Returns the lost paths of the last count, without those that were pushed, found or removed since.
 pub(crate) fn lost_paths(promises: &PromiseLedger) -> LostPaths {
     let context = &promises.context;
-    let LostPathList { listed, unlisted } = promises.shortage.lost();
-    // While this node is still fetching the logs, a record yet to come may show that a member keeps the path.
-    if listed.is_empty() || context.view.sync_state() == LogSyncState::CatchingUp {
-        return LostPaths::default();
+    let counted = promises.shortage.lost();
+    let mut lost = LostPaths::default();
+    if counted.listed.is_empty() {
+        return lost;
     }
-    let mut paths = Vec::new();
-    for (id, hash) in listed {
+    let search = SearchState::current(context);
+    for (id, hash) in counted.listed {
         if let Some(cache) = context.local.caches.find_shared(&id)
-            && let Some(path) = path_if_lost(context, &cache, hash)
+            && let Some(path) = path_without_copy(context, &cache, hash)
         {
-            let cache = cache.name.clone();
-            paths.push(LostPath { cache, path });
+            if search.is_complete_for(context, (id, hash)) {
+                let cache = cache.name.clone();
+                lost.paths.push(LostPath { cache, path });
+            } else {
+                lost.unchecked += 1;
+            }
         }
     }
-    LostPaths {
-        count: paths.len() as u64 + unlisted,
-        paths,
+    lost.count = lost.paths.len() as u64;
+    if counted.is_certain && lost.unchecked == 0 {
+        lost.count += counted.unlisted;
+    } else {
+        lost.unchecked += counted.unlisted;
+    }
+    lost
+}
+
+/// How far this node has looked for copies.
+enum SearchState {
+    /// It is still reading the logs or the bucket, which may show a copy of any path.
+    Running,
+    /// It has no bucket, so it cannot look for the paths that a former keeper has written there.
+    WithoutBucket,
+    Complete,
+}
+
+impl SearchState {
+    fn current(context: &ClusterContext) -> Self {
+        let view = &context.view;
+        let has_unread_journal = !view.unread_journals().is_empty();
+        if view.sync_state() == LogSyncState::CatchingUp {
+            return Self::Running;
+        }
+        match view.bucket.get() {
+            None if has_unread_journal => Self::WithoutBucket,
+            Some(bucket)
+                if !bucket.is_indexed()
+                    || !bucket.losses.is_index_current()
+                    || (has_unread_journal && context.is_keeper()) =>
+            {
+                Self::Running
+            }
+            None | Some(_) => Self::Complete,
+        }
+    }
+
+    fn is_complete_for(&self, context: &ClusterContext, (cache, hash): PathKey) -> bool {
+        match self {
+            Self::Running => false,
+            Self::WithoutBucket => {
+                let directory = context.view.directory();
+                let mut dots = directory.live_dots(cache, hash).into_iter();
+                !dots.any(|dot| directory.was_declared_durable(dot))
+            }
+            Self::Complete => true,
+        }
     }
 }
 
-/// Returns the path if no member, no bucket (`may_be_durable`) and no upstream cache has it. Its signature is verified
-/// last, so that the paths that are not lost cost no such check.
-fn path_if_lost(
+/// Returns the path if no member, bucket or upstream cache is known to have it. Its signature is verified last, so
+/// that the paths that are not lost cost no such check.
+fn path_without_copy(
     context: &ClusterContext,
     cache: &SharedCache,
     hash: StorePathHash,
@@ -77,8 +132,11 @@ fn path_if_lost(
     {
         return None;
     }
-    let info = view.unverified_path(cache.id, &hash)?.info;
-    if is_upstream(local, cache, &info) {
+    let record = view.unverified_path(cache.id, &hash)?;
+    // The bucket has a revoked keeper's paths before they are durable again.
+    let bucket = view.bucket.get();
+    let is_in_bucket = bucket.is_some_and(|bucket| bucket.has(&record.manifest));
+    if is_in_bucket || is_upstream(local, cache, &record.info) {
         return None;
     }
     Some(view.path(cache.id, &hash)?.info.path)

@@ -1,12 +1,13 @@
 //! Publishes this node's name and addresses (its *contact*) in its *log*, the list of changes that all members read.
 //! Contacts are needed only in a cluster of more than `full_mesh` members, which no longer all stay connected but dial
-//! each other on demand. Publishing starts at half that size, so that the contacts are known by then.
+//! each other on demand. Publishing starts at half that size, so that the contacts are known by then. Until then
+//! a keeper publishes only its name, so that the machine that replaces it can tell which member to revoke.
 
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_p2p::record::Record;
+use attic_p2p::record::{MemberContact, Record};
 use tokio::time::sleep;
 
 use crate::cluster::directory::events::{ClusterEvent, EventSubscription};
@@ -67,14 +68,19 @@ impl Worker for ContactAnnouncer {
 fn due_contact(context: &ClusterContext) -> Option<Record> {
     let view = &context.view;
     let last = view.directory().contact(view.me).cloned();
-    let is_useful = last.is_some() || view.members().len() > peer_limits().full_mesh / 2;
+    let needs_addresses = last.as_ref().is_some_and(|last| !last.addresses.is_empty())
+        || view.members().len() > peer_limits().full_mesh / 2;
+    let is_useful = needs_addresses || view.acts_as_keeper(view.me);
     let may_write =
         view.is_writable() && !view.is_excluded(view.me) && view.left_at(view.me).is_none();
     // A revoked or departed node must not write. One without peers may be between two networks, with stale addresses.
     if !is_useful || !may_write || context.network.status().peers.is_empty() {
         return None;
     }
-    let contact = own_contact(context);
+    let mut contact = own_contact(context);
+    if !needs_addresses {
+        contact = MemberContact::new(&contact.agent, [], None);
+    }
     (last.as_ref() != Some(&contact)).then_some(Record::Contact(contact))
 }
 

@@ -155,7 +155,12 @@ pub(crate) fn pushes_of(
 ) -> Result<MemberPushes, Failure> {
     let (shared, cluster) = require_shared(services, cache)?;
     let view = &cluster.view;
-    let mut found = MemberPushes::default();
+    let context = &cluster.context;
+    let mut found = MemberPushes {
+        has_unread_journal: view.unread_journals().contains(&member)
+            && (context.is_keeper() || context.is_bucket_out_of_reach()),
+        ..MemberPushes::default()
+    };
     for hash in view.hashes(shared.id) {
         let (involvement, at) = view
             .involvement((shared.id, hash), member)

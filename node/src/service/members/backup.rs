@@ -95,6 +95,7 @@ pub(crate) async fn restore(services: &Arc<Services>, text: &str) -> Result<Rest
     Ok(RestoreReply {
         name: cluster.name.clone(),
         renamed,
+        lacks_keeper: cluster.context.is_bucket_out_of_reach(),
     })
 }
 

@@ -4,13 +4,16 @@
 //! until another member or the bucket has it. *Attachments* are the build logs and realisations of paths. An
 //! *administrator* has the cluster key, and a cache's *owner* has the key that controls that cache.
 
+use std::future::ready;
 use std::sync::Arc;
+use std::time::Duration;
 
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::NodeId;
 use attic_p2p::membership::genesis::ClusterKey;
 use attic_p2p::membership::revocation::RevokeTarget;
 use attic_p2p::record::{CacheRight, CopyPolicy, Record};
+use tokio::time::sleep;
 
 use crate::api::ErrorKind;
 use crate::api::cluster::{ClusterInitReply, LeaveReply, LeaveRequest, RevokeReply};
@@ -36,6 +39,7 @@ use crate::service::cluster::Cluster;
 use crate::service::errors::try_blocking;
 use crate::service::members::reactor::react;
 use crate::service::members::{admins, first_sync, ticket_withdrawals};
+use crate::sys::clock::unix_now_millis;
 use crate::sys::log::chain;
 use crate::sys::random::random;
 use crate::sys::task::blocking;
@@ -182,6 +186,11 @@ pub(crate) async fn revoke(services: &Arc<Services>, node: &str) -> Result<Revok
         return Err(Failure::new(ErrorKind::NoSuchPeer, message));
     }
     admins::require_admin(&cluster)?;
+    let has_journal = cluster.view.has_bucket() && cluster.view.is_keeper(node);
+    if has_journal {
+        // The bucket dates entries in whole seconds, and all that exist now must be older than the revocation.
+        sleep(Duration::from_millis(1000 - unix_now_millis() % 1000)).await;
+    }
     let revocation = cluster.members.sign_revocation(RevokeTarget::Node(node))?;
     let was_admin = cluster.members.view().is_admin(&node);
     let its_cert = cluster.view.directory().member(node).cloned();
@@ -224,6 +233,12 @@ pub(crate) async fn revoke(services: &Arc<Services>, node: &str) -> Result<Revok
     };
     // The reply also tells whether the revocation has yet to reach any member, and which paths now have no copy left.
     let unheard = cluster.is_log_undelivered().await;
+    if has_journal && cluster.context.is_keeper() {
+        admins::wait_until(&cluster, || {
+            ready(cluster.view.unread_journals().is_empty())
+        })
+        .await;
+    }
     let promises = &cluster.parts.promises;
     let without_copy = promises.blocking(|promises| {
         count_lost(promises);
@@ -232,6 +247,7 @@ pub(crate) async fn revoke(services: &Arc<Services>, node: &str) -> Result<Revok
     Ok(RevokeReply {
         unheard,
         without_copy: without_copy.await,
+        lacks_keeper: cluster.view.lacks_keeper(),
         tickets_withdrawn: withdrawn.map_err(Failure::internal)?,
         caches: orphaned
             .into_iter()

@@ -108,6 +108,8 @@ pub(crate) fn apply_changes(cluster: &Cluster, changes: Vec<DirectoryEvent>) {
     if steps_run.contains(&ApplyStep::Members) {
         ban_revoked(cluster);
     }
+    // `AllPaths` runs when any path may have changed.
+    let mut must_check_bucket = steps_run.contains(&ApplyStep::AllPaths);
     let mut paths = BTreeMap::<_, Vec<_>>::new();
     for change in changes {
         match change {
@@ -143,8 +145,11 @@ pub(crate) fn apply_changes(cluster: &Cluster, changes: Vec<DirectoryEvent>) {
                 }
             }
             DirectoryEvent::PromiseWithdrawn(_) => events.send(ClusterEvent::CopiesChanged),
+            // A former keeper's journal has to be read, and a revoked one's paths have to be made durable again.
+            DirectoryEvent::Member(node) => {
+                must_check_bucket |= cluster.view.is_former_keeper(node);
+            }
             DirectoryEvent::Grant(_)
-            | DirectoryEvent::Member(_)
             | DirectoryEvent::Holders(_)
             | DirectoryEvent::Pins(_)
             | DirectoryEvent::Everything => {}
@@ -154,8 +159,7 @@ pub(crate) fn apply_changes(cluster: &Cluster, changes: Vec<DirectoryEvent>) {
         // The planner decides whether this node must now fetch, update or delete these paths.
         parts.planner.on_records_changed(cache, &hashes);
     }
-    // `AllPaths` runs when any path may have changed, so the pending uploads and the bucket's index are checked too.
-    if steps_run.contains(&ApplyStep::AllPaths) {
+    if must_check_bucket {
         if let Some(backlog) = cluster.backlog() {
             backlog.queue.request_scan();
         }

@@ -2,26 +2,34 @@
 //! changes, in batches called *segments*. *Keepers*, the members that write the bucket, copied the logs into *journals*
 //! there. The logs also contain the keys that control the caches *in escrow*, that is, encrypted for the cluster key.
 
+use std::collections::BTreeMap;
+use std::future::ready;
 use std::sync::Arc;
 
-use attic_p2p::ids::{ClusterId, RecordId};
-use attic_p2p::journal::{JOURNALS, LogRestorer, parse_entry_key};
+use attic_p2p::ids::{NodeId, RecordId};
+use attic_p2p::journal::{JournalEntry, LogRestorer, parse_entry_key};
 use attic_p2p::log::LogStore;
 use attic_p2p::membership::genesis::{ClusterGenesis, ClusterKey};
+use attic_p2p::membership::revocation::RevokeTarget;
+use attic_p2p::membership::time::UnixTime;
+use attic_p2p::record::Record;
 use attic_p2p::signed::StatementSigner;
 use attic_store::bucket::Bucket;
+use futures::{StreamExt, stream};
 
 use crate::api::ErrorKind;
 use crate::api::cluster::{RebuiltCache, RestoreFromBucketReply, RestoreFromBucketRequest};
 use crate::api::failure::Failure;
+use crate::bucket::clock::unix_time;
 use crate::bucket::prefixed::PrefixedBucket;
-use crate::bucket::{keys, read_journal_entry};
+use crate::bucket::{REQUESTS_MAX, keys, list_journals, read_journal_entry};
 use crate::cluster::directory::log::LogFiles;
 use crate::cluster::files::ClusterFiles;
 use crate::cluster::membership::members::founder;
 use crate::cluster::start::StartReason;
 use crate::durable::check::{bucket_failure, no_bucket};
 use crate::durable::journal::{GENESIS_PREFIX, genesis_key};
+use crate::durable::journal_logs::decode;
 use crate::exchange::announced::AnnouncedNar;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
@@ -46,7 +54,7 @@ pub(crate) async fn rebuild(
     let progress = &services.progress;
     let bucket = PrefixedBucket::new(remote, format!("{id}/"));
     let step = progress.begin("Reading the journals");
-    let (restore, written, damaged) = read_journals(&bucket, id, step).await?;
+    let (restore, written, damaged) = read_journals(&bucket, &genesis, step).await?;
     let _step = progress.begin("Restoring the logs and indexing the packs");
     let files = ClusterFiles::new(&services.local.data);
     let identity = services.local.identity();
@@ -100,7 +108,8 @@ async fn find_genesis(
     requested: Option<&str>,
 ) -> Result<ClusterGenesis, Failure> {
     let mut found = Vec::new();
-    for object_key in list_keys(remote, GENESIS_PREFIX).await? {
+    let listed = keys(remote, GENESIS_PREFIX).await;
+    for object_key in listed.map_err(|error| bucket_failure(&error))? {
         let bytes = remote.get(&object_key, GENESIS_LEN_MAX).await;
         let bytes = bytes.map_err(|error| bucket_failure(&error))?;
         let genesis = ClusterGenesis::decode(&bytes).ok();
@@ -126,35 +135,67 @@ async fn find_genesis(
 /// into the bucket's *packs* (objects with NAR data), and the number of damaged entries.
 async fn read_journals(
     bucket: &PrefixedBucket,
-    cluster: ClusterId,
+    genesis: &ClusterGenesis,
     step: ProgressStep<'_>,
 ) -> Result<(LogRestorer, Vec<RecordId>, u64), Failure> {
+    let cluster = genesis.cluster_id();
+    let listed = list_journals(bucket).await;
+    let listed = listed.map_err(|error| bucket_failure(&error))?;
+    let total = listed.len() as u64;
+    let mut reads = stream::iter(listed)
+        .filter_map(|object| {
+            ready(parse_entry_key(&object.key).map(|(keeper, _)| (keeper, object)))
+        })
+        .map(|(keeper, object)| async move {
+            let entry = read_journal_entry(bucket, &cluster, &keeper, &object.key).await;
+            (entry, unix_time(object.modified))
+        })
+        .buffered(REQUESTS_MAX);
+    let mut entries = Vec::new();
+    let mut damaged = 0;
+    while let Some((entry, written_at)) = reads.next().await {
+        match entry.map_err(|error| bucket_failure(&error))? {
+            Some(entry) => entries.push((entry, written_at)),
+            None => damaged += 1,
+        }
+        step.set_progress(entries.len() as u64 + damaged, total);
+    }
+    // A thief may have continued the journal of a revoked keeper.
+    let revoked_at = revocation_times(entries.iter().map(|(entry, _)| entry), genesis);
+    entries.retain(|(entry, written_at)| {
+        revoked_at
+            .get(&entry.keeper)
+            .is_none_or(|at| written_at < at)
+    });
     let mut restore = LogRestorer::new(cluster);
     let mut written = Vec::new();
-    let mut damaged = 0;
-    let keys = list_keys(bucket, JOURNALS).await?;
-    let total = keys.len() as u64;
-    for (done, key) in (0..).zip(keys) {
-        step.set_progress(done, total);
-        let Some((keeper, _)) = parse_entry_key(&key) else {
-            continue;
-        };
-        let entry = read_journal_entry(bucket, &cluster, &keeper, &key).await;
-        match entry.map_err(|error| bucket_failure(&error))? {
-            Some(entry) => {
-                written.extend(entry.references.iter().map(|reference| reference.dot));
-                let segments = entry.segments.into_iter();
-                segments.for_each(|segment| restore.add(segment.into()));
-            }
-            None => damaged += 1,
+    for (entry, _) in entries {
+        written.extend(entry.references.iter().map(|reference| reference.dot));
+        for segment in entry.segments {
+            restore.add(segment.into());
         }
     }
     Ok((restore, written, damaged))
 }
 
-async fn list_keys(remote: &dyn Bucket, prefix: &str) -> Result<Vec<String>, Failure> {
-    let listed = keys(remote, prefix).await;
-    listed.map_err(|error| bucket_failure(&error))
+/// Returns when each member was first revoked, according to the logs in `entries`.
+fn revocation_times<'a>(
+    entries: impl Iterator<Item = &'a JournalEntry>,
+    genesis: &ClusterGenesis,
+) -> BTreeMap<NodeId, UnixTime> {
+    let mut times = BTreeMap::new();
+    for segment in entries.flat_map(|entry| decode(entry.segments.clone())) {
+        for entry in segment.entries() {
+            if let Record::Revoke(signed) = entry.record.decode()
+                && let Ok(revocation) = signed.check(genesis)
+                && let RevokeTarget::Node(node) = revocation.subject
+            {
+                let first = times.entry(node).or_insert(revocation.at);
+                *first = revocation.at.min(*first);
+            }
+        }
+    }
+    times
 }
 
 /// Lets the caches read the NARs of the `written` records from the bucket. Blocks on the disk. To keep private data

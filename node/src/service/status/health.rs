@@ -38,7 +38,9 @@ pub(crate) fn find_problems(
         cluster.and_then(|cluster| check_single_admin(cluster, peers)),
         cluster.and_then(check_announcing),
         cluster.and_then(check_copies),
+        cluster.and_then(check_keeper),
         cluster.and_then(check_lost_paths),
+        cluster.and_then(check_unchecked_paths),
         cluster.and_then(check_keeping_all),
         cluster.and_then(check_unrecorded),
         cluster.and_then(check_handover),
@@ -241,8 +243,27 @@ fn check_copies(cluster: &ClusterStatus) -> Option<Problem> {
     is_backlog.then(|| Notice.of(title, detail, "Leave the node running."))
 }
 
+/// Reports a bucket that no keeper uses. Unless a keeper has gone, the cluster may have given it up on purpose.
+fn check_keeper(cluster: &ClusterStatus) -> Option<Problem> {
+    let severity = if cluster.former_keepers > 0 {
+        Warning
+    } else {
+        Notice
+    };
+    let title = "The cluster has paths in a bucket, but no keeper with a bucket";
+    let hint = "Unless you have given the bucket up, add its `[s3]` section on an administrator, and restart that node.";
+    cluster.lacks_keeper.then(|| severity.of(title, "", hint))
+}
+
+fn check_unchecked_paths(cluster: &ClusterStatus) -> Option<Problem> {
+    let unchecked = cluster.without_copy.unchecked;
+    let title = "Checking whether a copy of some paths is left";
+    let hint = "Leave the node running. To look in the bucket, it needs `[s3]`.";
+    (unchecked > 0).then(|| Notice.of(title, format!("{unchecked} paths"), hint))
+}
+
 fn check_lost_paths(cluster: &ClusterStatus) -> Option<Problem> {
-    let LostPaths { count, paths } = &cluster.without_copy;
+    let LostPaths { count, paths, .. } = &cluster.without_copy;
     if *count == 0 {
         return None;
     }
@@ -256,7 +277,11 @@ fn check_lost_paths(cluster: &ClusterStatus) -> Option<Problem> {
         more => format!("{} and {more} more, see `status --json`", named.join(", ")),
     };
     let title = "Paths have no copy left, and cannot be fetched";
-    let hint = "Push them again from a machine that has or builds them, or remove them with `attic-node rm CACHE PATH`.";
+    let hint = if cluster.lacks_keeper {
+        "The bucket may still have them: add `[s3]` again. Or push them again from a machine that has or builds them."
+    } else {
+        "Push them again from a machine that has or builds them, or remove them with `attic-node rm CACHE PATH`."
+    };
     Some(Warning.of(title, detail, hint))
 }
 
@@ -358,26 +383,25 @@ fn check_bucket(status: &NodeStatus) -> Option<Problem> {
     let check = "Run `attic-node s3 check`. New paths wait on the nodes meanwhile.";
     if status.cluster.is_none() {
         let title = "The bucket is not used, because this node is in no cluster";
-        Some(Warning.of(title, cause, "Run `attic-node cluster init`, or join one."))
+        let hint = "Join one, or run `attic-node cluster init`. To rebuild a lost cluster from the bucket, run `sudo attic-node cluster restore --from-s3 FILE` instead.";
+        Some(Warning.of(title, cause, hint))
+    } else if !bucket.reachable {
+        Some(Warning.of("The bucket cannot be reached", cause, check))
     } else if bucket.is_other {
         let hint = "Correct `[s3]`, and restart the node. To move to this bucket instead, run `sudo attic-node s3 adopt` on an administrator.";
         let title = "The bucket in `[s3]` does not have the cluster's objects";
         Some(Warning.of(title, cause, hint))
-    } else if bucket.lacks_objects {
-        let detail = match bucket.missing {
-            0 => String::new(),
-            missing => format!(
-                "{missing} missing, such as {}",
-                bucket.missing_paths.join(", ")
-            ),
-        };
+    } else if bucket.missing > 0 {
+        let examples = bucket.missing_paths.join(", ");
+        let detail = format!("{} missing, such as {examples}", bucket.missing);
         let hint = "Check that all members have the same `[s3]`. Keepers write the paths again from the members' copies. \
             Push again what no member has, or remove it with `attic-node rm`.";
         Some(Warning.of("The bucket has lost paths that were durable", detail, hint))
-    } else if !bucket.reachable {
-        Some(Warning.of("The bucket cannot be reached", cause, check))
     } else if bucket.trouble.is_some() || bucket.failing_since.is_some() {
         Some(Warning.of("Requests to the bucket fail", cause, check))
+    } else if bucket.lacks_objects {
+        let title = "Checking whether the bucket has lost paths";
+        Some(Notice.of(title, "", "Leave the node running."))
     } else {
         let hint = "Run `sudo attic-node s3 gc` on a keeper.";
         (bucket.damaged > 0).then(|| Warning.of("Packs in the bucket are damaged", "", hint))

@@ -44,8 +44,17 @@ use crate::sys::task::blocking;
 
 /// Gathers the node's status and its problems. `freshness` says how old the probes of the bucket and the clocks may be.
 pub(crate) async fn node_status(services: &Arc<Services>, freshness: ProbeFreshness) -> NodeStatus {
+    let stalls = StalledWork::find(services).await;
+    status_with_stalls(services, stalls, freshness).await
+}
+
+/// Like [`node_status`], for a caller that has found the stalled work already.
+pub(crate) async fn status_with_stalls(
+    services: &Arc<Services>,
+    mut stalls: StalledWork,
+    freshness: ProbeFreshness,
+) -> NodeStatus {
     let metrics = &services.local.metrics;
-    let mut stalls = StalledWork::find(services).await;
     // `own_builds` exist only on this machine. The *servers*, members that keep all paths, are asked why they lack
     // them. The status must be quick, so it waits for only a fraction of the usual time.
     let server_wait = match freshness {
@@ -256,6 +265,8 @@ pub(crate) fn cluster_summary(services: &Services) -> Option<ClusterStatus> {
         admins: admins.len() as u64,
         has_backup: rights.any(|rights| rights.value().has_backup),
         has_bucket: cluster.view.has_bucket(),
+        lacks_keeper: cluster.view.lacks_keeper(),
+        former_keepers: cluster.view.former_keepers().len() as u64,
         lapsing: lapsing_members(&cluster),
     })
 }

@@ -8,6 +8,7 @@ use std::ops::RangeInclusive;
 use attic_p2p::collector::RecordLiveness;
 use attic_p2p::ids::{CacheId, NodeId, RecordId};
 use attic_p2p::log::LogStore;
+use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::{MemberAbilities, Record};
 use attic_store::StorePathHash;
 
@@ -30,6 +31,48 @@ impl DirectoryView {
             *node != self.me && !self.has_ability(*node, MemberAbilities::NO_BUCKET)
         });
         keepers
+    }
+
+    /// Returns whether a node was a keeper, and has left, been revoked or lost that role.
+    pub(crate) fn is_former_keeper(&self, node: NodeId) -> bool {
+        let directory = self.directory();
+        directory.was_ever_keeper(node)
+            && !(directory.is_current(node) && directory.is_active_keeper(node))
+    }
+
+    pub(crate) fn former_keepers(&self) -> Vec<NodeId> {
+        let mut nodes: Vec<_> = self
+            .directory()
+            .members()
+            .map(|member| member.node)
+            .collect();
+        nodes.retain(|node| *node != self.me && self.is_former_keeper(*node));
+        nodes
+    }
+
+    /// Returns the former keepers whose journals this node has not read to the end. These may have log records that no
+    /// member has received.
+    pub(crate) fn unread_journals(&self) -> Vec<NodeId> {
+        let mut keepers = self.former_keepers();
+        if let Some(bucket) = self.bucket.get() {
+            let finished = bucket.finished_journals.lock();
+            keepers.retain(|keeper| !finished.contains(keeper));
+        }
+        keepers
+    }
+
+    /// Returns whether `node` was a keeper, and not revoked yet, when it wrote a journal entry at `written_at`.
+    pub(crate) fn was_keeper_at(&self, node: NodeId, written_at: UnixTime) -> bool {
+        let directory = self.directory();
+        directory.was_ever_keeper(node)
+            && directory.revoked_at(node).is_none_or(|at| written_at < at)
+    }
+
+    /// Returns whether paths were made durable, but no keeper has a bucket any more.
+    pub(crate) fn lacks_keeper(&self) -> bool {
+        let is_keeper = self.bucket.get().is_some() && self.acts_as_keeper(self.me);
+        let has_durable_records = self.directory().has_durable_records();
+        has_durable_records && !is_keeper && self.other_keepers_with_bucket().is_empty()
     }
 
     pub(crate) fn has_bucket(&self) -> bool {

@@ -39,8 +39,10 @@ pub(crate) struct UncopiedPushes {
 #[derive(Clone, Default)]
 pub(crate) struct LostPathList {
     pub(crate) listed: Vec<PathKey>,
-    /// The number of further lost paths.
+    /// The number of further paths.
     pub(crate) unlisted: u64,
+    /// Whether the node had looked everywhere for all of these paths.
+    pub(crate) is_certain: bool,
 }
 
 /// The paths stored here that have too few copies, at the last count.
