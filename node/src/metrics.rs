@@ -19,6 +19,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::{Registry, Unit};
 
 use crate::api::diagnosis::MissReason;
+use crate::api::inspect::Severity;
 use crate::metrics::cluster::ClusterMetrics;
 use crate::metrics::table::{
     BucketMetrics, BuildMetrics, GcMetrics, NixStoreMetrics, PushMetrics, ScrapedGauge,
@@ -53,6 +54,8 @@ pub(crate) struct Metrics {
     pub(crate) logs_stalled: ScrapedGauge,
     /// For each configuration key, how many of the addresses and files that it names cannot be used.
     pub(crate) unmet_prerequisites: [(&'static str, ScrapedGauge); PREREQUISITE_KEYS.len()],
+    /// The number of problems that `status` lists, for each severity.
+    pub(crate) problems: [(Severity, ScrapedGauge); 3],
     pub(crate) connections_refused: Counter,
     rss: ScrapedGauge,
 }
@@ -209,6 +212,16 @@ impl Metrics {
                     "Addresses and files that the configuration names, and that are missing, unusable or about to expire",
                 );
                 PREREQUISITE_KEYS.map(|key| (key, family.get_or_create(&[("key", key)]).clone()))
+            },
+            problems: {
+                let family: Family<Labels<1>, ScrapedGauge> =
+                    register(registry, "problems", "Problems that `status` lists");
+                let gauge = |name| family.get_or_create(&[("severity", name)]).clone();
+                [
+                    (Severity::Error, gauge("error")),
+                    (Severity::Warning, gauge("warning")),
+                    (Severity::Notice, gauge("notice")),
+                ]
             },
             rss: register(
                 registry,

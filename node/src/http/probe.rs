@@ -14,7 +14,9 @@ use crate::http::request::AppState;
 use crate::http::state::HttpServer;
 use crate::metrics::cluster::ClusterValues;
 use crate::prerequisites::unmet_prerequisites;
-use crate::service::status::overview::{bucket_view, cluster_summary};
+use crate::service::state::probes::ProbeFreshness;
+use crate::service::status::key_trust::untrusted_keys;
+use crate::service::status::overview::status_with_stalls;
 use crate::service::status::stalls::StalledWork;
 
 pub(crate) fn routes() -> Router<Arc<HttpServer>> {
@@ -40,7 +42,15 @@ async fn ready(server: AppState) -> (StatusCode, &'static str) {
 async fn metrics(server: AppState, headers: HeaderMap) -> impl IntoResponse {
     let services = &server.services;
     let metrics = &server.local.metrics;
-    let usage = server.local.usage();
+    let stalls = StalledWork::find(services).await;
+    stalls.update_metrics(metrics);
+    let status = status_with_stalls(services, stalls, ProbeFreshness::Recent).await;
+    let mut severities = services.blocking(|services| untrusted_keys(services)).await;
+    severities.extend(status.problems.iter().map(|problem| problem.severity));
+    for (severity, gauge) in &metrics.problems {
+        gauge.set(severities.iter().filter(|found| *found == severity).count() as u64);
+    }
+    let usage = status.store;
     let gauges = &metrics.store;
     gauges.bytes.set(usage.disk_bytes);
     gauges.packs.set(usage.packs);
@@ -49,12 +59,12 @@ async fn metrics(server: AppState, headers: HeaderMap) -> impl IntoResponse {
     gauges.full.set(u64::from(usage.full));
     gauges.free_bytes.set(usage.free_bytes.unwrap_or(0));
     let gauges = &metrics.nix_store;
-    let sharing = services.sharing_status();
+    let sharing = status.nix_store;
     gauges.paths.set(sharing.offer.paths);
     gauges.damaged_paths.set(sharing.offer.damaged.len() as u64);
     gauges.filter_bytes.set(sharing.filter_bytes);
     let gauges = &metrics.builds;
-    let builds = services.builds_status().under_way;
+    let builds = status.builds.under_way;
     let running = builds.iter().filter(|build| build.member.is_none()).count();
     let awaited = builds.iter().filter(|build| build.is_awaited).count();
     gauges.running.set(running as u64);
@@ -63,7 +73,7 @@ async fn metrics(server: AppState, headers: HeaderMap) -> impl IntoResponse {
     let gc = &metrics.gc;
     raise_to(&gc.evicted_paths, server.local.store.evicted_paths());
     raise_to(&gc.freed_bytes, server.local.store.freed_bytes());
-    if let Some(bucket) = bucket_view(services).await {
+    if let Some(bucket) = status.bucket {
         let metrics = &server.local.metrics.bucket;
         let requests = bucket.requests;
         let all = requests.put + requests.get + requests.head + requests.list + requests.delete;
@@ -77,7 +87,6 @@ async fn metrics(server: AppState, headers: HeaderMap) -> impl IntoResponse {
     }
     let sessions = i64::try_from(services.sessions.len()).unwrap_or(i64::MAX);
     metrics.push.sessions.set(sessions);
-    StalledWork::find(services).await.update_metrics(metrics);
     let unmet = services
         .blocking(|services| unmet_prerequisites(&services.local.config))
         .await;
@@ -90,7 +99,8 @@ async fn metrics(server: AppState, headers: HeaderMap) -> impl IntoResponse {
         .as_ref()
         .and_then(|cluster| cluster.context.persistent_peers_offline())
         .or_else(|| {
-            cluster_summary(services)
+            status
+                .cluster
                 .map(|cluster| cluster.members.saturating_sub(cluster.connected + 1))
         });
     metrics.members_away.set(away.unwrap_or(0));

@@ -89,7 +89,7 @@ fn the_loss_of_a_member_the_bucket_and_the_disk_is_shown_everywhere_with_garage_
         .succeeds();
     let status = is_shown(
         "The bucket cannot be reached",
-        "ALERTS{alertname='AtticNodeBucketUnreachable'}",
+        "ALERTS{alertname='AtticNodeWarning'}",
     );
     assert!(
         status.contains("Not yet durable: 1 path; stalled"),
@@ -109,13 +109,13 @@ fn the_loss_of_a_member_the_bucket_and_the_disk_is_shown_everywhere_with_garage_
     member.kill();
     let status = is_shown(
         "No other member can be reached",
-        "ALERTS{alertname='AtticNodeIsolated'}",
+        "attic_node_problems{severity='notice'} > 0 and on () absent(ALERTS{alertname!='AtticNodeDiskFills'})",
     );
     assert!(status.contains("This node is healthy"), "{status}");
     node.get(&format!("/main/{:032}.narinfo", 0));
     is_shown(
         "An upstream cache fails",
-        "ALERTS{alertname='AtticNodeUpstreamFails'}",
+        "ALERTS{alertname='AtticNodeWarning'}",
     );
 
     let mut mount = std::process::Command::new("mount");
@@ -125,7 +125,7 @@ fn the_loss_of_a_member_the_bucket_and_the_disk_is_shown_everywhere_with_garage_
         "attic_node_store_free_bytes < 1e8",
     );
     fs::write(disk.path().join("filler"), vec![0; 64 << 20]).unwrap_err();
-    is_shown("The disk is full", "ALERTS{alertname='AtticNodeFull'}");
+    is_shown("The disk is full", "ALERTS{alertname='AtticNodeError'}");
     picture(&browser, "outages");
     assert!(!node.log().contains("ERROR"), "{}", node.log());
 
@@ -153,7 +153,7 @@ fn queries() -> Vec<String> {
         .filter_map(|panel| panel["targets"].as_array())
         .flatten();
     let alerted = alerts
-        .split([' ', '(', '['])
+        .split([' ', '(', '[', '{'])
         .filter(|word| word.starts_with("attic_node_"));
     let queries: Vec<_> = targets
         .map(|target| target["expr"].as_str().unwrap())
