@@ -49,6 +49,19 @@ pub(crate) fn example(page: &str, heading: &str) -> String {
     code.to_owned()
 }
 
+/// The first command after a heading of a page that contains `words`, from a block of code or from the text.
+pub(crate) fn command(page: &str, heading: &str, words: &str) -> String {
+    let text = std::fs::read_to_string(repository("docs").join(page)).unwrap();
+    let (_, rest) = text.split_once(&format!("# {heading}\n")).expect(heading);
+    let section = rest.split("\n## ").next().unwrap();
+    // A block's fence is an odd number of backticks too.
+    let code = section.split('`').skip(1).step_by(2);
+    let is_command = |line: &&str| line.contains("sudo ") || line.starts_with("attic-node ");
+    let mut commands = code.flat_map(str::lines).filter(is_command);
+    let found = commands.find(|line| line.contains(words)).expect(words);
+    found.split(" # ").next().unwrap().trim().to_owned()
+}
+
 /// The commands that set up an office.
 pub(crate) fn recipe() -> String {
     example("tutorial.md", "2. Set the machines up")

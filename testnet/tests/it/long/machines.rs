@@ -27,6 +27,7 @@ mod nixos_cache;
 mod offline;
 mod one_owner;
 mod packages;
+mod recovery;
 mod rewritten;
 mod roots;
 mod sharing;
