@@ -100,9 +100,6 @@ pub struct InviteRequest {
 pub struct InviteReply {
     /// The ticket, one word. Anyone holding it can join, so `Debug` omits it.
     pub ticket: String,
-    /// The command that sets a machine up with it. An older node omits it.
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub install_command: String,
 }
 
 impl Debug for InviteReply {
@@ -878,10 +875,7 @@ mod tests {
             pull: Vec::new(),
             ticket: ticket.clone(),
         };
-        let reply = InviteReply {
-            install_command: ticket.clone(),
-            ticket,
-        };
+        let reply = InviteReply { ticket };
         assert!(!format!("{request:?} {reply:?}").contains("secret"));
     }
 }

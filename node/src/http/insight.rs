@@ -5,14 +5,15 @@
 use std::sync::Arc;
 
 use attic_store::{StorePath, StorePathHash};
-use axum::extract::{Path, Query};
+use axum::extract::{Path, Query, Request};
 use axum::http::request::Parts;
 use axum::routing::{get, post};
 use axum::{Extension, Json, Router};
 use serde::Deserialize;
 
 use crate::api::GcReply;
-use crate::api::advice::PageAdvice;
+use crate::api::InviteRequest;
+use crate::api::advice::{PageAdvice, install_command};
 use crate::api::diagnosis::PathDiagnosis;
 use crate::api::failure::Failure;
 use crate::api::inspect::{
@@ -35,6 +36,7 @@ pub(super) fn routes() -> Router<Arc<HttpServer>> {
     Router::new()
         .route("/about", get(about))
         .route("/advice", get(async || Json(PageAdvice::new())))
+        .route("/advice/install", post(install_advice))
         .route("/caches/{name}/sample", post(sample))
         .route("/caches/{name}/search", get(search))
         .route("/caches/{name}/paths/{hash}", get(report))
@@ -45,6 +47,11 @@ pub(super) fn routes() -> Router<Arc<HttpServer>> {
         .route("/traffic", get(traffic))
         .route("/gc/next", get(next_collection))
         .route("/progress", get(progress))
+}
+
+async fn install_advice(server: AppState, request: Request) -> ApiResult<String> {
+    let invitation: InviteRequest = server.read_json(request).await?;
+    Ok(Json(install_command("TICKET", &invitation)))
 }
 
 #[derive(Default, Deserialize)]

@@ -133,16 +133,18 @@ function invitation(about) {
   const [read, write] = [select(["all caches", ...names]), select(["no cache", ...names])];
   const result = h("div", { role: "status" });
   const invite = async () => {
-    const { install_command } = await call("POST cluster/invites", [], {
+    const terms = {
       role: "member",
       read: [read.selectedIndex ? read.value : "*"],
       write: write.selectedIndex ? [write.value] : [],
       expires_seconds: 7 * 86400,
       uses: 1,
-    });
+    };
+    const command = await call("POST advice/install", [], terms);
+    const { ticket } = await call("POST cluster/invites", [], terms);
     update(result,
       prose("Run this on the new machine within 7 days, in a network from which it reaches this one. It works once; treat it like a password."),
-      snippet(install_command),
+      snippet(command.replace("TICKET", ticket)),
       !about.service && prose("For a node in the foreground, run `attic-node join TICKET` instead."));
   };
   return card("Invite a machine", form([field("It may read", read), field("It may push to", write)], "Make a ticket", invite), result,

@@ -145,7 +145,8 @@ interface Answers {
   "DELETE peers/*/admin": RightsReply;
   "PATCH peers/*/rights": RightsReply;
   "POST peers/*/revoke": { caches?: string[]; keys_to_rotate?: string[]; open_tickets?: string[]; was_admin?: boolean };
-  "POST cluster/invites": { install_command: string };
+  "POST cluster/invites": { ticket: string };
+  "POST advice/install": string;
   "GET cluster/tickets": { id: string; uses_left?: number; role: string; read: string[]; write: string[]; expires: number; withdrawn: boolean }[];
   "GET tokens": Token[];
   "POST tokens": { token: string };

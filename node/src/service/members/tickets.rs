@@ -16,7 +16,6 @@ use url::Host;
 
 use crate::api::ErrorKind;
 use crate::api::admins::TicketRedeemReply;
-use crate::api::advice::install_command;
 use crate::api::cluster::{InviteReply, InviteRequest};
 use crate::api::failure::Failure;
 use crate::cluster::membership::members::now;
@@ -82,10 +81,7 @@ pub(crate) async fn invite(
         .collect();
     let ticket = blocking(move || cluster.members.issue_ticket(terms, request.uses, addresses));
     let ticket = ticket.await?.to_text();
-    Ok(InviteReply {
-        install_command: install_command(&ticket, &request),
-        ticket,
-    })
+    Ok(InviteReply { ticket })
 }
 
 /// Requests that an administrator give this member the rights of a ticket.
