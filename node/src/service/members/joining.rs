@@ -101,8 +101,10 @@ pub(crate) async fn enter_or_wait(
         needed
     };
     unreached.message += &format!(". Check that {dialer} is on. {needed}");
-    if is_temporary {
+    if is_temporary || has_public_address(ticket) {
         unreached.message += &format!(". {BY_ENDPOINT}");
+    }
+    if is_temporary {
         return Err(unreached);
     }
     let local = Arc::clone(&services.local);
