@@ -459,7 +459,7 @@ fn no_failure_of_an_upstream_fails_a_build_whose_next_substituter_works() {
     ];
     let (upstream, path) = upstream_with("fallback-upstream-faults", 3 << 20, "xz");
     let next = FallbackSubstituter::with_paths(&path);
-    for (name, decide) in rows {
+    let check = |(name, decide): (&str, FaultChooser)| {
         let proxy = FaultProxy::new(upstream.address(), decide);
         let node = TestNode::with_config(&config(&[(&proxy, &*upstream.key.public)]));
         let nix = next.behind(&node.url("main"), &upstream.key.public);
@@ -470,7 +470,13 @@ fn no_failure_of_an_upstream_fails_a_build_whose_next_substituter_works() {
             !proxy.log().is_empty(),
             "{name}: the upstream was not asked"
         );
-    }
+    };
+    // Several rows wait until the node gives the upstream up.
+    std::thread::scope(|scope| {
+        for row in rows {
+            scope.spawn(move || check(row));
+        }
+    });
 }
 
 /// There is no other substituter, so success proves that the node resumed.

@@ -303,7 +303,11 @@ fn on_a_terminal_status_fits_and_counts_this_node_as_connected() {
     let shown = run_on_terminal(&founder.cli().command(&["status"]))
         .succeeds()
         .prints("office, 2 of 2 members connected");
-    let lines: Vec<_> = shown.lines().collect();
+    // A spinner may have run on the first line, which a carriage return then overwrites.
+    let visible = shown
+        .lines()
+        .filter_map(|line| line.trim_end().rsplit('\r').next());
+    let lines: Vec<_> = visible.collect();
     assert!(
         lines[0].contains("This node ") && lines.len() <= 22,
         "{shown}"
@@ -385,7 +389,7 @@ fn revoke_takes_a_name_or_the_beginning_of_an_id() {
     let expected = json!({
         "node": id, "tickets_withdrawn": 1, "caches": [], "keys_to_rotate": ["main"],
         "was_admin": false, "open_tickets": [], "unheard": false,
-        "without_copy": { "count": 0, "paths": [] },
+        "without_copy": { "count": 0, "paths": [] }, "lacks_keeper": false,
     });
     assert_eq!(revoked, expected);
     assert!(peer(&founder, &id).is_none());
