@@ -78,6 +78,10 @@ impl<L: LogStore> Replica<L> {
         if self.bytes_since_scan == 0 || self.directory.forgotten_jobs().next().is_none() {
             return false;
         }
+        // A job's own log is dropped as a whole later, which a checkpoint in it would prevent.
+        if self.directory.is_temporary(self.me) {
+            return false;
+        }
         let len = self.log.len_bytes(self.me);
         CI_COMPACTION_LENS.contains(&len) && len >= self.scanned_len / 8 * 9
     }
