@@ -138,7 +138,6 @@ impl SwarmTask<'_> {
         let listening: Vec<Multiaddr> = info
             .listen_addrs
             .iter()
-            .take(LISTEN_ADDRESSES_MAX)
             .filter_map(|address| match split(address)? {
                 (Some(other), _) if other != node => None,
                 (_, address) => Some(address),
@@ -148,6 +147,7 @@ impl SwarmTask<'_> {
                 is_dialable(address) && (peer.is_on_this_host() || !is_loopback(address))
             })
             .filter(|address| self.state.options.uses_relays() || !is_circuit(address))
+            .take(LISTEN_ADDRESSES_MAX)
             .collect();
         let dialer = &mut self.state.dialer;
         let direct = peer.direct();
