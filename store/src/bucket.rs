@@ -296,6 +296,9 @@ pub enum BucketError {
         /// The server's error message.
         reason: String,
     },
+    /// The bucket is in another region than the one that requests are signed for.
+    #[error("bucket {bucket} is in the region {region}; set `region` to that")]
+    WrongRegion { bucket: String, region: String },
     /// The server has no bucket of that name.
     #[error("there is no bucket {bucket}")]
     NoBucket { bucket: String },
@@ -373,6 +376,11 @@ impl BucketError {
         )
     }
 
+    /// Whether the server has answered a write with a status from 500 on. After a timeout, a retry would only wait again.
+    fn is_server_error(&self) -> bool {
+        matches!(self, Self::Unclear { reason, .. } if reason.starts_with("status 5"))
+    }
+
     /// Whether the error is transient, so a later retry may succeed.
     pub fn is_transient(&self) -> bool {
         matches!(
@@ -381,6 +389,23 @@ impl BucketError {
         )
     }
 }
+
+/// Repeats a write that the server has failed, as some providers do by design with a small share of requests. `write`
+/// gets the number of the attempt, and must use a new key each time, since a failed write may still take effect.
+pub async fn retry_under_new_key<T, F>(mut write: impl FnMut(u32) -> F) -> Result<T, BucketError>
+where
+    F: Future<Output = Result<T, BucketError>>,
+{
+    let mut attempt = 0;
+    loop {
+        match write(attempt).await {
+            Err(error) if error.is_server_error() && attempt < WRITE_RETRIES_MAX => attempt += 1,
+            outcome => return outcome,
+        }
+    }
+}
+
+const WRITE_RETRIES_MAX: u32 = 3;
 
 /// Whether `text` is a key that every server accepts unchanged.
 ///
@@ -402,6 +427,26 @@ const KEY_LEN_MAX: usize = 512;
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn a_write_is_repeated_after_a_server_error_but_not_after_a_timeout() {
+        for (reason, failures, expected) in [
+            ("status 503, ServiceUnavailable", 2, Some(2)),
+            ("status 500", 9, None),
+            ("no answer in 20000 ms", 1, None),
+        ] {
+            let error = BucketError::Unclear {
+                operation: BucketOp::Put,
+                key: "check/1".to_owned(),
+                reason: reason.to_owned(),
+            };
+            let written = retry_under_new_key(|attempt| {
+                let outcome = (attempt >= failures).then_some(attempt);
+                std::future::ready(outcome.ok_or_else(|| error.clone()))
+            });
+            assert_eq!(written.await.ok(), expected, "{reason}");
+        }
+    }
 
     #[test]
     fn only_portable_keys_are_valid() {

@@ -27,7 +27,7 @@ pub(crate) async fn find_journal_end(
     let mut low = 0;
     let mut high = u64::MAX;
     let mut from = hint.map_or(0, entry_number);
-    let mut step = FIRST_STEP;
+    let mut step = PAGE_LEN as u64;
     while high.saturating_sub(low) > 1 {
         let mut page =
             list_entries_after(remote, keeper, &key_before_entry(keeper, from), 1).await?;
@@ -60,7 +60,7 @@ pub(crate) async fn find_journal_end(
 }
 
 /// Lists the entries after a key, until there are at least `count_min` or the journal ends. Skips other objects.
-pub(super) async fn list_entries_after(
+pub(crate) async fn list_entries_after(
     remote: &dyn Bucket,
     keeper: &NodeId,
     after: &str,
@@ -89,8 +89,8 @@ pub(crate) fn entry_number(key: &str) -> u64 {
     parse_entry_key(key).map_or(0, |(_, number)| number)
 }
 
-/// The first jump, in entries, is the length of one page of an S3 listing.
-const FIRST_STEP: u64 = 1000;
+/// The number of objects in one page of an S3 listing.
+pub(crate) const PAGE_LEN: usize = 1000;
 
 #[cfg(test)]
 mod tests {

@@ -1,7 +1,9 @@
 //! Tests whether an S3 server lists keys in order. If it does not, a cluster cannot be rebuilt from the bucket.
 
+use std::collections::BTreeSet;
+
+use attic_store::bucket::check::put_probe;
 use attic_store::bucket::{Bucket, BucketError, BucketOp};
-use bytes::Bytes;
 use futures::future::join_all;
 
 use crate::bucket::keys;
@@ -16,19 +18,20 @@ pub(crate) async fn check(bucket: &dyn Bucket) -> Result<(), BucketError> {
     };
     let folder = format!("check/{:016x}/", u64::from_le_bytes(random()));
     let mut written = Vec::new();
+    let mut failed = BTreeSet::new();
     let listed = async {
         for name in NAMES {
-            let key = format!("{folder}{name}");
-            client.put(&key, Bytes::from_static(b"x")).await?;
-            written.push(key);
+            written.push(put_probe(&*client, &format!("{folder}{name}"), &mut failed).await?);
         }
         keys(&*client, &folder).await
     };
     let listed = listed.await;
-    // A failed deletion leaves only one byte behind.
-    join_all(written.iter().map(|key| client.delete(key))).await;
+    // A failed deletion leaves only a small object behind.
+    join_all(written.iter().chain(&failed).map(|key| client.delete(key))).await;
     written.sort();
-    if listed? != written {
+    let mut listed = listed?;
+    listed.retain(|key| !failed.contains(key));
+    if listed != written {
         return Err(BucketError::InvalidResponse {
             operation: BucketOp::List,
             key: folder,

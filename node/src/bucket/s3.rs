@@ -8,7 +8,7 @@ use attic_store::bucket::s3::{S3Bucket, S3Credentials, S3OptionsError};
 use thiserror::Error;
 
 use crate::config::S3Config;
-use crate::config::s3::options;
+use crate::config::s3::{options, region};
 use crate::sys::access_key;
 use crate::sys::log::chain;
 
@@ -42,7 +42,7 @@ async fn credentials(config: &S3Config) -> io::Result<S3Credentials> {
         None => {
             // This call only rejects malformed `AWS_…` variables at startup.
             access_key::read_aws_settings()?;
-            access_key::from_aws_settings(&config.region)
+            access_key::from_aws_settings(&region(config))
         }
     };
     if let Err(error) = credentials.check().await {

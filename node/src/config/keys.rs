@@ -259,8 +259,9 @@ sections! {
         bucket: String = Unset("nix-cache") => one(value::trimmed);
         /// URL of the server. Unset means AWS's for the region.
         endpoint: Option<String> = Unset("https://s3.example.org") => optional(value::s3_endpoint);
-        /// Region that requests are signed for.
-        region: String = Text("us-east-1") => one(value::trimmed);
+        /// Region that requests are signed for. Unset means us-east-1, or without an endpoint
+        /// AWS_REGION if that is set.
+        region: Option<String> = Unset("us-east-1") => optional(value::trimmed);
         /// Prefix of all keys in the bucket, such as "nix/"; no slash is added. Each cluster has
         /// its own prefix below it.
         prefix: String = Text("") => one(value::trimmed);

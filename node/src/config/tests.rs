@@ -531,7 +531,7 @@ fn the_settings_of_a_bucket_are_read_as_an_env_file_passes_them_on() {
     ];
     let s3 = load("", &env).unwrap().s3.unwrap();
     assert_eq!(
-        [s3.bucket, s3.region, s3.prefix],
+        [s3.bucket, s3.region.unwrap(), s3.prefix],
         ["nix-cache", "garage", ""]
     );
     assert_eq!(s3.endpoint.as_deref(), Some("http://h:3900"));

@@ -5,8 +5,8 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use attic_store::bucket::BucketError;
 use attic_store::bucket::check::{CheckStatus, ConsistencyReport, check};
-use attic_store::bucket::{BucketError, BucketOp};
 use parking_lot::Mutex;
 
 use crate::api::ErrorKind;
@@ -89,23 +89,11 @@ fn is_conclusive(report: &ConsistencyReport) -> bool {
     steps.all(|step| !matches!(step.status, CheckStatus::Unknown { .. }))
 }
 
-/// Converts a collection's bucket error to a failure. Any failed write gets the hint about quotas, because not every
-/// server says that its quota is the cause.
+/// Converts a collection's bucket error to a failure.
 pub(super) fn collection_failure(error: &BucketError) -> Failure {
     match error {
-        BucketError::Full { .. }
-        | BucketError::Denied { .. }
-        | BucketError::Other {
-            operation: BucketOp::Put,
-            ..
-        }
-        | BucketError::Unclear {
-            operation: BucketOp::Put,
-            ..
-        } => {
-            let cause = error.to_string();
-            let message = format!("{}. {AT_QUOTA}", cause.trim_end_matches('.'));
-            Failure::new(ErrorKind::Conflict, message)
+        BucketError::Full { .. } => {
+            Failure::new(ErrorKind::Conflict, format!("{error}. {AT_QUOTA}"))
         }
         _ => bucket_failure(error),
     }

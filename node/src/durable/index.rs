@@ -18,6 +18,7 @@ use attic_store::Backoff;
 use tokio::time::{Instant, timeout};
 
 use crate::bucket::ReadError;
+use crate::bucket::journals::PAGE_LEN;
 use crate::bucket::outage::BucketAccessKind;
 use crate::cluster::directory::events::ClusterEvent;
 use crate::cluster::network::context::ClusterContext;
@@ -228,7 +229,6 @@ const REFRESH_EVERY: Duration = Duration::from_secs(5 * 60);
 /// 30 s, so an update takes under two minutes.
 const POLL_EVERY: Duration = Duration::from_secs(60);
 const COUNT_LOST_EVERY: Duration = Duration::from_secs(2);
-const PAGE_LEN: usize = 1000;
 const REFRESH_PAUSE: Duration = Duration::from_millis(300);
 /// The longest interval between two listings of all packs.
 const LIST_EVERY: Duration = Duration::from_secs(60 * 60);

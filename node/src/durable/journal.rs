@@ -12,13 +12,14 @@ use std::sync::Arc;
 use attic_p2p::copies::LogSyncState;
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::{ClusterId, NodeId, RecordId};
-use attic_p2p::journal::{JournalEntry, PackReference, entry_key, journal_prefix, parse_entry_key};
+use attic_p2p::journal::{JournalEntry, PackReference, entry_key, key_before_entry};
 use attic_p2p::signed::Signed;
-use attic_store::bucket::{BucketError, BucketOp};
+use attic_store::bucket::{BucketError, BucketOp, retry_under_new_key};
+use bytes::Bytes;
 use tokio::time::{sleep, timeout};
 
-use crate::bucket::journals::{entry_number, find_journal_end};
-use crate::bucket::{SharedBucket, keys, listing_order};
+use crate::bucket::journals::{PAGE_LEN, entry_number, find_journal_end, list_entries_after};
+use crate::bucket::{SharedBucket, listing_order};
 use crate::cluster::caches::configs::CacheConfigWriter;
 use crate::cluster::directory::view::DirectoryView;
 use crate::cluster::files::ClusterFiles;
@@ -47,8 +48,22 @@ pub(crate) struct JournalWriter {
     journaled: BTreeMap<NodeId, u64>,
     /// How many entries this journal is known to have. If a listing shows fewer, the bucket has lost some.
     entry_count: u64,
+    /// The count of the entries in the bucket, while it is under way.
+    recount: Option<EntryRecount>,
+    /// How many signs of a loss the bucket had shown at the last check.
+    checked_signs: u64,
     /// Whether earlier entries are gone, and with them the references of durable paths.
     pub(super) has_lost_references: bool,
+}
+
+/// A count of a journal's entries, which advances by one page of a listing at a time.
+struct EntryRecount {
+    /// How many entries were known when it began.
+    expected: u64,
+    /// The number of the first entry that was written after that.
+    end: u64,
+    found: u64,
+    after: String,
 }
 
 impl JournalWriter {
@@ -133,29 +148,55 @@ impl JournalWriter {
             } else {
                 saved_entries.unwrap_or(0)
             },
+            recount: None,
+            checked_signs: 0,
             has_lost_references: is_lost,
         })
     }
 
-    /// Lists the journal, with one request per 1,000 entries. If entries are missing, the next write journals all logs
-    /// again. It also restores a missing genesis object.
+    /// Counts the next page of the journal's entries, or all of them if the bucket has lost data. If entries are missing,
+    /// the next write journals all logs again. It also restores a missing genesis object.
     pub(super) async fn check(&mut self, bucket: &SharedBucket) -> Result<(), BucketError> {
-        let listed = keys(&*bucket.remote, &journal_prefix(&self.view.me)).await?;
         if !has_genesis(&self.local, &self.members).await? {
             put_genesis(&self.local, &self.members).await?;
         }
-        let entry_count = listed.iter().filter_map(|key| parse_entry_key(key)).count() as u64;
-        if entry_count < self.entry_count {
-            let lost = self.entry_count - entry_count;
+        let me = self.view.me;
+        let signs = bucket.losses.sign_count();
+        let has_new_sign = signs != self.checked_signs;
+        if has_new_sign {
+            self.recount = None;
+        }
+        let recount = self.recount.get_or_insert_with(|| EntryRecount {
+            expected: self.entry_count,
+            end: self.next,
+            found: 0,
+            after: key_before_entry(&me, 0),
+        });
+        let count_min = if has_new_sign { usize::MAX } else { PAGE_LEN };
+        let page = list_entries_after(&*bucket.remote, &me, &recount.after, count_min).await?;
+        self.checked_signs = signs;
+        let numbers = page.objects.iter().map(|entry| entry_number(&entry.key));
+        recount.found += numbers.filter(|number| *number < recount.end).count() as u64;
+        if let Some(last) = page.objects.last()
+            && !page.is_last
+        {
+            recount.after.clone_from(&last.key);
+            return Ok(());
+        }
+        let EntryRecount {
+            expected, found, ..
+        } = *recount;
+        self.recount = None;
+        if found < expected {
             tracing::warn!(
-                lost,
+                lost = expected - found,
                 "entries of this node's journal are gone from the bucket"
             );
             self.journaled.clear();
             self.has_lost_references = true;
             *bucket.own_entry.lock() = None;
         }
-        self.entry_count = entry_count;
+        self.entry_count = self.entry_count - expected + found;
         Ok(())
     }
 
@@ -186,10 +227,14 @@ impl JournalWriter {
                 references: batch,
                 segments: unjournaled.segments,
             };
-            let key = entry_key(&self.view.me, self.next, u32::from_le_bytes(random()));
-            self.next += 1;
-            let bytes = Signed::new(entry, &self.identity).encode();
-            bucket.remote.put(&key, bytes.into()).await?;
+            let bytes = Bytes::from(Signed::new(entry, &self.identity).encode());
+            let key = retry_under_new_key(|_| {
+                let key = entry_key(&self.view.me, self.next, u32::from_le_bytes(random()));
+                self.next += 1;
+                let bytes = bytes.clone();
+                async move { bucket.remote.put(&key, bytes).await.map(|()| key) }
+            });
+            let key = key.await?;
             self.entry_count += 1;
             bucket.own_entry.lock().get_or_insert_with(|| key.clone());
             self.journaled = unjournaled.journaled;

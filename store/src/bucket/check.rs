@@ -11,7 +11,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use tokio::task::JoinSet;
 
-use super::{Bucket, BucketError};
+use super::{Bucket, BucketError, retry_under_new_key};
 use crate::clock_offset::ClockOffset;
 
 /// The results of a check.
@@ -221,17 +221,20 @@ async fn try_round(
 ) -> Result<(), BucketError> {
     let client = |number: usize| Arc::clone(&clients[number % clients.len()]);
     let mut present = BTreeSet::new();
+    let mut failed = BTreeSet::new();
     for name in NAMES {
-        let key = format!("{folder}/{name}");
-        if let Err(error) = client(round).put(&key, body_of(&key)).await {
-            findings.add(ConsistencyGuarantee::PutThenGet, Err(error.clone().into()));
-            // The check ends here, or each further object would wait for a server that is down or refusing.
-            return Err(error);
-        }
+        let key = match put_probe(&*client(round), &format!("{folder}/{name}"), &mut failed).await {
+            Ok(key) => key,
+            Err(error) => {
+                findings.add(ConsistencyGuarantee::PutThenGet, Err(error.clone().into()));
+                // The check ends here, or each further object would wait for a server that is down or refusing.
+                return Err(error);
+            }
+        };
         present.insert(key.clone());
         check_key(clients, folder, &key, &present, findings).await;
     }
-    check_paging(clients, folder, &present, findings).await;
+    check_paging(clients, folder, &present, &failed, findings).await;
     for key in present.clone() {
         if let Err(error) = client(round + 1).delete(&key).await {
             findings.add(ConsistencyGuarantee::DeleteThenGet, Err(error.into()));
@@ -241,6 +244,23 @@ async fn try_round(
         check_key(clients, folder, &key, &present, findings).await;
     }
     Ok(())
+}
+
+/// Writes a test object whose key begins with `name`, and returns that key. Adds to `failed` the keys of failed
+/// attempts, which may or may not exist.
+pub async fn put_probe(
+    client: &dyn Bucket,
+    name: &str,
+    failed: &mut BTreeSet<String>,
+) -> Result<String, BucketError> {
+    let key = retry_under_new_key(|attempt| {
+        let key = name.to_owned() + &"0".repeat(attempt as usize);
+        failed.insert(key.clone());
+        async move { client.put(&key, body_of(&key)).await.map(|()| key) }
+    });
+    let key = key.await?;
+    failed.remove(&key);
+    Ok(key)
 }
 
 /// Checks from all clients concurrently that `key` exists exactly when it is in `present`.
@@ -330,6 +350,7 @@ async fn check_paging(
     clients: &[Arc<dyn Bucket>],
     folder: &str,
     present: &BTreeSet<String>,
+    failed: &BTreeSet<String>,
     findings: &mut GuaranteeResultCollector,
 ) {
     let listings = clients.iter().map(|client| {
@@ -341,7 +362,7 @@ async fn check_paging(
         let finding = match listing {
             // A single page says nothing about paging.
             Ok((_, pages)) if pages < 2 => continue,
-            Ok((keys, _)) if keys.iter().eq(present) => Ok(()),
+            Ok((keys, _)) if keys.iter().filter(|key| !failed.contains(*key)).eq(present) => Ok(()),
             Ok((keys, _)) => {
                 let reason = format!("listed {keys:?}, expected {present:?}");
                 Err(CheckStatus::Violated { reason })

@@ -24,8 +24,9 @@ use attic_p2p::journal::{
 };
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::signed::Signed;
-use attic_store::bucket::{BucketError, ListedObject};
+use attic_store::bucket::{BucketError, ListedObject, retry_under_new_key};
 use attic_store::{PackId, StorePath};
+use bytes::Bytes;
 use futures::StreamExt;
 use thiserror::Error;
 use tokio::task::block_in_place;
@@ -366,12 +367,17 @@ impl CollectionRun<'_> {
                     if !self.writer.context.is_keeper() {
                         return Err(CollectError::NotReady);
                     }
-                    let key = write.key(&self.writer.context.me, u32::from_le_bytes(random()));
                     // This publishes the next version of this keeper's two sets of packs, the condemned and the doomed.
                     let sets = write.condemnations().clone();
                     reply.saved += take(&mut under_review).difference(&sets.doomed).count() as u64;
                     let bytes = Signed::new(sets, &self.writer.context.local.identity()).encode();
-                    self.bucket.remote.put(&key, bytes.into()).await?;
+                    let bytes = Bytes::from(bytes);
+                    retry_under_new_key(|_| {
+                        let key = write.key(&self.writer.context.me, u32::from_le_bytes(random()));
+                        let bytes = bytes.clone();
+                        async move { self.bucket.remote.put(&key, bytes).await }
+                    })
+                    .await?;
                     write.written()
                 }
                 Collector::ReadJournals(step) => {

@@ -72,7 +72,11 @@ impl AwsSettings {
                     Ok(key) => validate_key(key, &origin),
                     Err(SdkError::CredentialsNotLoaded(_)) => key_of_role(provider, &origin).await,
                     Err(error @ SdkError::InvalidConfiguration(_)) => {
-                        let cause = error.source().unwrap_or(&error);
+                        let mut cause = error.source().unwrap_or(&error).to_string();
+                        // The SDK is built without single sign-on, and advises its users to recompile it.
+                        if cause.contains("cargo feature") {
+                            SIGN_ON_REFUSAL.clone_into(&mut cause);
+                        }
                         let message = format!("{origin}: {cause}");
                         Err(SdkError::invalid_configuration(message))
                     }
@@ -82,6 +86,9 @@ impl AwsSettings {
         }
     }
 }
+
+const SIGN_ON_REFUSAL: &str = "a profile for single sign-on cannot be used directly; use one with \
+    `credential_process = aws configure export-credentials --profile NAME`";
 
 async fn key_of_role(provider: &ProviderConfig, profile: &str) -> Result<Key, SdkError> {
     let web_identity = WebIdentityTokenCredentialsProvider::builder().configure(provider);

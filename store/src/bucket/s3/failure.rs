@@ -178,6 +178,7 @@ struct ErrorResponse {
     message: String,
     retry_after: Option<Duration>,
     content_range: Option<String>,
+    bucket_region: Option<String>,
 }
 
 impl ErrorResponse {
@@ -194,6 +195,7 @@ impl ErrorResponse {
             message: sanitized(&credentials.redact(error.message().unwrap_or_default())),
             retry_after: seconds.map(Duration::from_secs),
             content_range: header("content-range"),
+            bucket_region: header("x-amz-bucket-region").as_deref().map(sanitized),
         }
     }
 
@@ -235,6 +237,12 @@ fn classify(
     }
     if response.status >= 500 || response.status == 408 || response.code == "RequestTimeout" {
         return AttemptFailure::Broken(response.reason());
+    }
+    // Amazon names the region in other errors too, also if it is the right one.
+    if let Some(region) = response.bucket_region.clone()
+        && (response.status == 301 || response.code == "AuthorizationHeaderMalformed")
+    {
+        return BucketError::WrongRegion { bucket, region }.into();
     }
     let is_skewed = ahead.is_some_and(|ahead| ahead.unsigned_abs() > SKEW_SECONDS_MAX);
     let is_denied = matches!(response.status, 401 | 403) || is_one_of(&DENIAL_CODES);
@@ -362,7 +370,7 @@ mod tests {
             code: code.to_owned(),
             message: "the message".to_owned(),
             retry_after: retry_after.map(Duration::from_secs),
-            content_range: None,
+            ..ErrorResponse::default()
         };
         let failure = classify(target(operation), Some(3), &response);
         let repeats = if failure.is_retryable() {
@@ -374,6 +382,25 @@ mod tests {
         let error = format!("{:?}", failure.error(target(operation), may_be_applied));
         let name = error.split([' ', '(']).next().unwrap_or_default();
         format!("{repeats}{name}")
+    }
+
+    #[test]
+    fn the_region_is_blamed_only_if_the_server_refuses_it() {
+        for (status, code, is_blamed) in [
+            (301, "PermanentRedirect", true),
+            (400, "AuthorizationHeaderMalformed", true),
+            (403, "AccessDenied", false),
+        ] {
+            let response = ErrorResponse {
+                status,
+                code: code.to_owned(),
+                bucket_region: Some("eu-central-1".to_owned()),
+                ..ErrorResponse::default()
+            };
+            let target = target(BucketOp::List);
+            let error = classify(target, None, &response).error(target, false);
+            assert_eq!(error.to_string().contains("eu-central-1"), is_blamed);
+        }
     }
 
     #[test]

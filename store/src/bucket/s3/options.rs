@@ -48,7 +48,7 @@ pub enum S3OptionsError {
     #[error("endpoint {0:?} is not http:// or https:// and a host")]
     Endpoint(String),
     /// Not the name of a bucket.
-    #[error("{0:?} is not the name of a bucket: 3 to 63 of a-z, 0-9, \"-\" and \".\"")]
+    #[error("{0:?} is not the name of a bucket: 3 to 63 of a-z, 0-9, \"-\", \".\" and \"_\"")]
     Bucket(String),
     /// Not a valid key prefix.
     #[error(
@@ -68,7 +68,8 @@ impl S3Options {
         {
             return Err(S3OptionsError::Endpoint(endpoint.clone()));
         }
-        let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.');
+        let is_plain =
+            |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_');
         let is_name = |text: &str, lens: Range<usize>| {
             lens.contains(&text.len()) && text.bytes().all(is_plain)
         };
