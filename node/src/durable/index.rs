@@ -38,6 +38,8 @@ pub(super) struct BucketIndexer {
     has_more: bool,
     /// When all packs were last listed. It is `None` until the first listing has succeeded.
     listed_at: Option<Instant>,
+    /// The former keepers at that time. Only a listing finds the packs in the unread entries of another one.
+    former_keepers: Vec<NodeId>,
     refresh_at: Instant,
     /// A deadline for a refresh besides `refresh_at`. It applies only while log updates arrive solely via the bucket.
     poll_at: Instant,
@@ -53,6 +55,7 @@ impl BucketIndexer {
             lost_paths: LostPathDetector::new(writer),
             has_more: false,
             listed_at: None,
+            former_keepers: Vec::new(),
             refresh_at: Instant::now(),
             poll_at: Instant::now(),
             failures: 0,
@@ -94,7 +97,10 @@ impl BucketIndexer {
         let sample = self.lost_paths.take_sample(keepers.clone()).await;
         self.index_packs(&keepers).await?;
         self.record_success();
-        let has_more = self.logs.read_updates(&keepers).await?;
+        let has_more = self
+            .logs
+            .read_updates(&keepers, &self.former_keepers)
+            .await?;
         // While segments are unread, a path that is missing may not be lost: one of them may record its removal.
         if !has_more {
             self.lost_paths.check_sample(sample).await;
@@ -108,12 +114,18 @@ impl BucketIndexer {
         let bucket = &self.writer.bucket;
         let list_every = self.writer.blocking(list_every).await;
         let begun = Instant::now();
-        if self.listed_at.is_some_and(|at| at.elapsed() < list_every) {
+        let former_keepers = self.writer.context.view.former_keepers();
+        if self.listed_at.is_some_and(|at| at.elapsed() < list_every)
+            && former_keepers == self.former_keepers
+        {
             return bucket
                 .index_new_packs(keepers, |segments| self.logs.add(segments))
                 .await;
         }
         let outcome = bucket.reindex_skipping_journals(keepers).await;
+        if outcome.is_ok() {
+            self.former_keepers = former_keepers;
+        }
         // Only the first listing is retried until it succeeds. After a later failure, the journals serve meanwhile.
         if outcome.is_ok() || self.listed_at.is_some() {
             self.listed_at = Some(begun);

@@ -126,7 +126,11 @@ impl JournalLogReader {
     }
 
     /// Reads some of the entries whose segments may be missing from the logs. Returns whether there are more.
-    pub(super) async fn read_updates(&mut self, keepers: &[NodeId]) -> Result<bool, BucketError> {
+    pub(super) async fn read_updates(
+        &mut self,
+        keepers: &[NodeId],
+        former_keepers: &[NodeId],
+    ) -> Result<bool, BucketError> {
         let context = &self.writer.context;
         if !self.writer.paths.finder.has_synced() {
             // This node has just started. It waits for the keepers to connect, which is cheaper than reading journals.
@@ -139,10 +143,10 @@ impl JournalLogReader {
         self.confirm_positions();
         let route = LogUpdateSource::current(&self.writer.context);
         let has_more = self.catch_up(keepers, route).await?;
-        Ok(self.read_former_journals(keepers).await? || has_more)
+        Ok(self.read_former_journals(former_keepers).await? || has_more)
     }
 
-    /// Reads the next entries of a former keeper's journal. Returns whether there may be more.
+    /// Reads the next entries of the journals of former `keepers`. Returns whether there may be more.
     async fn read_former_journals(&mut self, keepers: &[NodeId]) -> Result<bool, BucketError> {
         let writer = Arc::clone(&self.writer);
         let BucketUploader {
@@ -151,11 +155,14 @@ impl JournalLogReader {
         let view = &context.view;
         // A member can become a keeper again, and continue its journal.
         let finished = &bucket.finished_journals;
-        finished.lock().retain(|node| !keepers.contains(node));
+        finished.lock().retain(|node| keepers.contains(node));
         if !context.is_keeper() || view.is_temporary(context.me) {
             return Ok(false);
         }
-        for keeper in view.unread_journals() {
+        for &keeper in keepers {
+            if finished.lock().contains(&keeper) {
+                continue;
+            }
             let resumed = self.former.take().filter(|former| former.keeper == keeper);
             let former = self.former.insert(resumed.unwrap_or_else(|| FormerJournal {
                 keeper,

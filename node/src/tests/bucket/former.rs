@@ -1,8 +1,11 @@
 //! Tests that what a former keeper has made durable is found again, and that a thief cannot add to it.
 
-use std::time::{Duration, SystemTime};
+use std::collections::BTreeMap;
+use std::time::SystemTime;
 
-use attic_store::StorePathHash;
+use attic_p2p::ids::NodeId;
+use attic_p2p::journal::{JournalEntry, entry_key};
+use attic_p2p::signed::Signed;
 use attic_store::bucket::memory::MemoryBucket;
 use serde_json::{Value, json};
 
@@ -20,8 +23,8 @@ async fn parted_keepers() -> (TestKeeper, TestKeeper) {
     (admin, server)
 }
 
-async fn revoke(admin: &TestKeeper, keeper: &TestKeeper) -> Value {
-    let route = format!("/peers/{}/revoke", keeper.member.id());
+async fn revoke(admin: &TestKeeper, keeper: NodeId) -> Value {
+    let route = format!("/peers/{keeper}/revoke");
     admin.member.post(&route, json!({})).await
 }
 
@@ -33,11 +36,21 @@ async fn until_journals_are_read(keeper: &TestKeeper) {
     .await;
 }
 
-/// Pushes a path, and has the bucket date its journal entry an hour from now.
-async fn push_later(keeper: &TestKeeper) -> StorePathHash {
-    let later = SystemTime::now() + Duration::from_secs(3600);
-    keeper.bucket.set_clock(later);
-    keeper.push_durable(2, noise("the thief's", 1000)).await.0
+/// Returns the key and the bytes of a journal entry with all of the keeper's logs, as a thief could write it.
+fn next_entry(keeper: &TestKeeper) -> (String, Vec<u8>) {
+    let cluster = keeper.member.cluster();
+    let logs = cluster
+        .view
+        .unjournaled_segments(&BTreeMap::new(), usize::MAX);
+    let entry = JournalEntry {
+        cluster: cluster.id,
+        keeper: keeper.member.id(),
+        references: Vec::new(),
+        segments: logs.segments,
+    };
+    let key = format!("{}/{}", cluster.id, entry_key(&entry.keeper, 1000, 0));
+    let identity = keeper.member.services.local.identity();
+    (key, Signed::new(entry, &identity).encode())
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -51,7 +64,7 @@ async fn a_revoked_keepers_last_path_is_found_and_made_durable_again() {
         .unwrap()
         .flush_journal()
         .await;
-    let reply = revoke(&admin, &server).await;
+    let reply = revoke(&admin, server.member.id()).await;
     assert_eq!(reply["without_copy"]["count"].as_u64().unwrap_or(0), 0);
 
     admin.member.until_known(admin.cache(), &path).await;
@@ -62,10 +75,16 @@ async fn a_revoked_keepers_last_path_is_found_and_made_durable_again() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_entry_that_the_bucket_dates_after_the_revocation_is_ignored() {
     let (admin, server) = parted_keepers().await;
-    let (earlier, _) = server.push_durable(1, noise("nightly", 1000)).await;
-    revoke(&admin, &server).await;
+    let (path, _) = server.push_durable(1, noise("nightly", 1000)).await;
+    // A removal is not journaled at once, so only the thief's entry has it.
+    server.remove(&path).await;
+    let (key, entry) = next_entry(&server);
+    let id = server.member.id();
+    drop(server);
+    revoke(&admin, id).await;
     until_journals_are_read(&admin).await;
-    let later = push_later(&server).await;
+    admin.bucket.set_clock(SystemTime::now());
+    admin.bucket.insert_object(&key, entry.into());
 
     // The journal is read again as after a restart, by a collection, and by a rebuild.
     let cluster = admin.member.cluster();
@@ -75,8 +94,8 @@ async fn an_entry_that_the_bucket_dates_after_the_revocation_is_ignored() {
     until_journals_are_read(&admin).await;
     admin.collect(true).await;
     cluster.backlog().unwrap().flush_journal().await;
-    assert!(!admin.dots(&earlier).is_empty() && admin.dots(&later).is_empty());
+    assert_eq!(admin.dots(&path).len(), 1);
 
     let (rebuilt, _) = admin.lose_all_nodes().rebuild().await;
-    assert!(!rebuilt.dots(&earlier).is_empty() && rebuilt.dots(&later).is_empty());
+    assert_eq!(rebuilt.dots(&path).len(), 1);
 }
