@@ -14,6 +14,7 @@ use crate::args::flags::JsonArgs;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::{bytes, count, suffix};
+use crate::machine::refresh;
 use crate::show::cluster::{connected_text, count_connected, no_key_suffix, show_port};
 use crate::show::storage::bucket_line;
 use crate::ui::{Ui, certificate_status, unix_now};
@@ -74,8 +75,9 @@ async fn rebuild(
     let waiting = ui.wait("Looking for the cluster in the bucket");
     let rebuild = client.rebuild_cluster(&request);
     let rebuilt = waiting.follow(rebuild, || client.progress()).await?;
+    let refreshed = refresh(ui, &client, &rebuilt.renamed).await;
     if args.json {
-        return ui.json(&rebuilt);
+        return ui.json(&rebuilt).and(refreshed);
     }
     let name = &rebuilt.name;
     ui.note(format_args!("✅ Rebuilt cluster \"{name}\" on this node"));
@@ -119,7 +121,7 @@ async fn rebuild(
     ui.data(rebuilt.cluster)?;
     // `refused` counts damaged objects, and `left_out` the segments that are unusable because an earlier one is lost.
     match rebuilt.refused + rebuilt.left_out {
-        0 => Ok(()),
+        0 => refreshed,
         _ => Err(CliError::Incomplete(format!(
             "the journals in the bucket are incomplete: {} damaged, {} after a gap; their \
              records are lost",

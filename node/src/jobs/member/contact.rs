@@ -1,7 +1,7 @@
 //! Publishes this node's name and addresses (its *contact*) in its *log*, the list of changes that all members read.
 //! Contacts are needed only in a cluster of more than `full_mesh` members, which no longer all stay connected but dial
 //! each other on demand. Publishing starts at half that size, so that the contacts are known by then. Until then
-//! a keeper publishes only its name, so that the machine that replaces it can tell which member to revoke.
+//! only the name is published, so that a restored machine can tell which members to revoke.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -70,7 +70,7 @@ fn due_contact(context: &ClusterContext) -> Option<Record> {
     let last = view.directory().contact(view.me).cloned();
     let needs_addresses = last.as_ref().is_some_and(|last| !last.addresses.is_empty())
         || view.members().len() > peer_limits().full_mesh / 2;
-    let is_useful = needs_addresses || view.acts_as_keeper(view.me);
+    let is_useful = needs_addresses || !view.is_temporary(view.me);
     let may_write =
         view.is_writable() && !view.is_excluded(view.me) && view.left_at(view.me).is_none();
     // A revoked or departed node must not write. One without peers may be between two networks, with stale addresses.
