@@ -30,7 +30,7 @@ pub(super) fn build_once(repeat: u32) -> Vec<ResultRow> {
             builder
                 .root("attic-node status")
                 .stdout
-                .contains("(1 connected")
+                .contains("(2 connected")
         });
         let derivations = builder.user(&format!(
             "nix-instantiate -E '{}'",

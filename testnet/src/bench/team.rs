@@ -24,7 +24,7 @@ pub(super) fn team(repeat: u32) -> Vec<ResultRow> {
             laptop
                 .root("attic-node status")
                 .stdout
-                .contains("(3 connected")
+                .contains("(4 connected")
         });
     }
 

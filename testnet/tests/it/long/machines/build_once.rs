@@ -67,12 +67,12 @@ fn office<const N: usize>(
     machines
 }
 
-pub(super) fn await_members(machine: &DebianContainer, count: usize) {
+pub(super) fn await_members(machine: &DebianContainer, others: usize) {
     until("the members to connect", || {
         machine
             .root("attic-node status")
             .stdout
-            .contains(&format!("({count} connected"))
+            .contains(&format!("({} connected", others + 1))
     });
 }
 

@@ -211,6 +211,7 @@ fn the_bucket_and_the_backup_outlast_all_nodes_with_garage() {
     office.add_bucket(&new);
     step(&new, "Every node is lost", "--from-s3", &[]);
     step(&new, "Every node is lost", "doctor", &[]);
+    step(&new, "Every node is lost", "revoke", &[("NODE", "server")]);
     let ticket = ticket_from(new.root_ok(&install_with("invite")));
     laptop.root_ok(&install_with("TICKET").replace("TICKET", &ticket));
     office.assert_recovered(&new, &laptop);
@@ -234,7 +235,7 @@ fn the_office_moves_to_a_new_cluster_after_the_theft_of_its_server_with_garage()
     office.write_access_key(&anna);
     let ticket = ticket_from(step(&anna, STOLEN_ADMIN, "invite", &[]));
 
-    let options = "cat /etc/attic-node/* /etc/systemd/system/attic-node-push.service /etc/nix/attic-node-*-hook
+    let options = "cat /etc/attic-node/* /etc/systemd/system/attic-node-push.service /etc/nix/attic-node-*-hook | sort
         attic-node share status | grep -o 'not shared' || :";
     let before = printed(ben.root(options));
     step(&ben, STOLEN_ADMIN, "uninstall", &[("TICKET", &ticket)]);
@@ -246,18 +247,18 @@ fn the_office_moves_to_a_new_cluster_after_the_theft_of_its_server_with_garage()
 #[test]
 fn damage_a_secret_a_leaked_token_and_a_stolen_laptop_are_undone_with_garage() {
     let (mut office, [server, anna, ben]) = Office::set_up();
+    server.root_ok("systemctl stop attic-node");
+    let rebuild = command(PAGE, "Damaged data", "--rebuild-index");
+    server.root_ok(&rebuild.replace("sudo -u attic-node", "runuser -u attic-node --"));
     server.root_ok(
-        "systemctl stop attic-node
-        for pack in $(find /var/lib/attic-node/store -type f -path '*pack*' -size +0); do
+        "for pack in $(find /var/lib/attic-node/store -type f -path '*pack*' -size +0); do
             printf damage | dd of=$pack bs=1 seek=100 conv=notrunc; done",
-    );
-    server.root_ok(
-        &command(PAGE, "Damaged data", "--rebuild-index")
-            .replace("sudo -u", "runuser -u")
-            .replace(" attic-node verify", " -- attic-node verify"),
     );
     server.root_ok("systemctl start attic-node");
     await_members(&server, 2);
+    server
+        .root(&command(PAGE, "Damaged data", "verify"))
+        .fails();
     step(&server, "Damaged data", "--repair", &[]);
     step(&server, "Damaged data", "verify", &[]);
 
