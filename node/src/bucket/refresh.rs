@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use attic_p2p::collector::ListedPack;
-use attic_p2p::ids::NodeId;
+use attic_p2p::ids::{NodeId, RecordId};
 use attic_p2p::journal::{JournalEntry, journal_prefix, key_before_entry};
 use attic_p2p::membership::time::UnixTime;
 use attic_store::PackId;
@@ -35,6 +35,8 @@ pub(crate) struct JournaledSegments {
     pub(crate) after: Option<String>,
     pub(crate) last: String,
     pub(crate) segments: Vec<Vec<u8>>,
+    /// The path records whose NARs the keeper has written.
+    pub(crate) written: Vec<RecordId>,
 }
 
 impl SharedBucket {
@@ -234,11 +236,13 @@ impl SharedBucket {
             shared.read_entry(&keeper, &key).await
         });
         let mut segments = Vec::new();
+        let mut written = Vec::new();
         let mut packs = BTreeSet::new();
         while let Some((_, entry)) = reads.next().await {
             if let Some(entry) = entry? {
                 segments.extend(entry.segments);
                 for reference in entry.references {
+                    written.push(reference.dot);
                     packs.extend(reference.packs.into_iter().map(|(pack, _)| pack));
                 }
             }
@@ -248,6 +252,7 @@ impl SharedBucket {
             after,
             last: last_key(entries),
             segments,
+            written,
         };
         Ok((span, packs))
     }

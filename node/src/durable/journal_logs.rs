@@ -12,12 +12,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_p2p::ids::NodeId;
-use attic_p2p::journal::parse_entry_key;
+use attic_p2p::ids::{NodeId, RecordId};
+use attic_p2p::journal::{key_before_entry, parse_entry_key};
 use attic_p2p::segment::Segment;
 use attic_store::bucket::BucketError;
 use tokio::time::{Instant, timeout_at};
 
+use crate::bucket::journals::entry_number;
 use crate::bucket::refresh::JournaledSegments;
 use crate::cluster::network::context::ClusterContext;
 use crate::durable::missing_segments::UnappliedSegments;
@@ -80,6 +81,7 @@ struct FormerJournal {
     keeper: NodeId,
     position: Option<String>,
     missing: UnappliedSegments,
+    written: Vec<RecordId>,
 }
 
 impl JournalLogReader {
@@ -166,8 +168,11 @@ impl JournalLogReader {
             let resumed = self.former.take().filter(|former| former.keeper == keeper);
             let former = self.former.insert(resumed.unwrap_or_else(|| FormerJournal {
                 keeper,
-                position: self.positions.get(&keeper).cloned(),
+                position: self.positions.get(&keeper).map(|key| {
+                    key_before_entry(&keeper, entry_number(key).saturating_sub(REREAD_ENTRIES))
+                }),
                 missing: UnappliedSegments::default(),
+                written: Vec::new(),
             }));
             let revoked_at = view.directory().revoked_at(keeper);
             let read = bucket.read_skipped_entries(keeper, former.position.clone(), revoked_at);
@@ -175,10 +180,16 @@ impl JournalLogReader {
                 for segment in decode(span.segments) {
                     former.missing.add(view, &segment);
                 }
+                former.written.extend(span.written);
                 former.position = Some(span.last);
                 return Ok(true);
             }
             former.missing.apply(view, &writer.log).await;
+            let written = std::mem::take(&mut former.written);
+            writer
+                .blocking(|writer| writer.paths.provenance.trust_written(written))
+                .await;
+            writer.backlog.retry_now();
             if former.missing.drop_arrived(view) == 0
                 && let Some(end) = former.position.take()
             {
@@ -286,6 +297,8 @@ pub(crate) fn decode(segments: Vec<Vec<u8>>) -> impl Iterator<Item = Segment> {
 
 /// This file has one line for each journal, with the key of the entry at its position.
 const POSITIONS_FILE: &str = "bucket/log-positions";
+/// A former keeper's last entries are always read again, since they name the paths that it has not declared durable.
+const REREAD_ENTRIES: u64 = 8;
 const SAVE_EVERY: Duration = Duration::from_secs(10);
 /// How long after startup the keepers are awaited. It leaves time to read the journals before clients need responses.
 pub(super) const KEEPERS_CONNECT_WITHIN: Duration = Duration::from_millis(500);

@@ -23,7 +23,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use attic_p2p::ids::{CacheId, ManifestId, NodeId};
+use attic_p2p::ids::{CacheId, ManifestId, NodeId, RecordId};
 use attic_p2p::record::{NarTag, OriginalPush, PathRecord};
 use attic_p2p::wire::ChunkedNarId;
 use attic_store::{PathInfo, TrustedKeys};
@@ -75,6 +75,20 @@ impl ChunkReuseChecker {
     pub(crate) fn mark_supplied(&self, object: ChunkedNarId) {
         // The 1 is the entry's weight, so `SUPPLIED_MAX` limits the number of entries.
         self.supplied.lock().insert(object, (), 1, Instant::now());
+    }
+
+    /// Lets the caches read the NARs of the records that a keeper's journal names as `written`. The keeper declares them
+    /// durable only afterwards, so it may have been lost in between. This call blocks.
+    pub(crate) fn trust_written(&self, mut written: Vec<RecordId>) {
+        written.retain(|dot| !self.view.directory().was_declared_durable(*dot));
+        if written.is_empty() {
+            return;
+        }
+        let live_records = self.view.live_records();
+        written.retain(|dot| live_records.contains_key(dot));
+        for path in written.into_iter().filter_map(|dot| self.view.path_at(dot)) {
+            self.mark_supplied(AnnouncedNar::of(&path).object());
+        }
     }
 
     pub(crate) fn was_supplied(&self, object: &ChunkedNarId) -> bool {

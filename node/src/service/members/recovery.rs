@@ -30,7 +30,6 @@ use crate::cluster::start::StartReason;
 use crate::durable::check::{bucket_failure, no_bucket};
 use crate::durable::journal::{GENESIS_PREFIX, genesis_key};
 use crate::durable::journal_logs::decode;
-use crate::exchange::announced::AnnouncedNar;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::service::errors::try_blocking;
@@ -83,7 +82,7 @@ pub(crate) async fn rebuild(
     }
     let rebuilt = Arc::clone(&cluster);
     let caches = services.blocking(move |services| {
-        trust_written(&rebuilt, &written);
+        rebuilt.paths().provenance.trust_written(written);
         rebuilt_caches(services, &rebuilt)
     });
     let caches = caches.await;
@@ -196,20 +195,6 @@ fn revocation_times<'a>(
         }
     }
     times
-}
-
-/// Lets the caches read the NARs of the `written` records from the bucket. Blocks on the disk. To keep private data
-/// from leaking, that may require a keeper's log entry that declares the record *durable* (stored in the bucket), which
-/// may not have reached a journal. `live_records` maps each record that still counts to whether it has such an entry.
-fn trust_written(cluster: &Cluster, written: &[RecordId]) {
-    let live_records = cluster.view.live_records();
-    let is_not_durable = |dot: &&RecordId| live_records.get(*dot) == Some(&false);
-    for dot in written.iter().filter(is_not_durable) {
-        if let Some(path) = cluster.view.path_at(*dot) {
-            let provenance = &cluster.paths().provenance;
-            provenance.mark_supplied(AnnouncedNar::of(&path).object());
-        }
-    }
 }
 
 /// Describes each restored cache. A path is `lost` if the logs have its record, but the bucket does not have its NAR.

@@ -56,15 +56,11 @@ fn next_entry(keeper: &TestKeeper) -> (String, Vec<u8>) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_revoked_keepers_last_path_is_found_and_made_durable_again() {
     let (admin, server) = parted_keepers().await;
+    // The keeper is lost before it has journaled that this path is durable.
     let (path, announced) = server.push_durable(1, noise("nightly", 1000)).await;
-    server
-        .member
-        .cluster()
-        .backlog()
-        .unwrap()
-        .flush_journal()
-        .await;
-    let reply = revoke(&admin, server.member.id()).await;
+    let id = server.member.id();
+    drop(server);
+    let reply = revoke(&admin, id).await;
     assert_eq!(reply["without_copy"]["count"].as_u64().unwrap_or(0), 0);
 
     admin.member.until_known(admin.cache(), &path).await;
