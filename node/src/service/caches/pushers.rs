@@ -127,7 +127,7 @@ pub(crate) fn known_nodes(
 ) -> Result<Vec<NodeIdAndName>, Failure> {
     let (shared, cluster) = require_shared(services, cache)?;
     let mut nodes: BTreeSet<NodeId> = cluster.names.nodes().into_iter().collect();
-    nodes.extend(cluster.view.members().iter().map(|member| member.node));
+    nodes.extend(cluster.view.directory().members().map(|member| member.node));
     let mut known = BTreeSet::new();
     for hash in cluster.view.hashes(shared.id) {
         for dot in cluster.view.dots(shared.id, &hash) {

@@ -27,6 +27,12 @@ pub(crate) async fn refound(
     let _membership = services.membership.lock().await;
     let old = services.require_cluster()?;
     require_admin(&old)?;
+    let may_miss_paths = old.context.is_keeper() || old.context.is_bucket_out_of_reach();
+    if may_miss_paths && !old.view.unread_journals().is_empty() && !request.force {
+        let message = "the cluster's bucket may have paths that this node does not know of, and nothing was changed: \
+            give it `[s3]`, wait until it has read the bucket, and repeat any quarantine; or give them up with --force";
+        return Err(Failure::new(ErrorKind::Conflict, message));
+    }
     let step = services.progress.begin("Fetching all paths");
     let (paths, lost) = fetch_paths(&old).await;
     if lost > 0 && !request.force {
