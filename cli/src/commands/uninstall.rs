@@ -84,24 +84,33 @@ pub(super) async fn run(context: &Context, args: &UninstallArgs) -> Result<()> {
         ));
     }
     ui.note("✅ This machine no longer uses attic-node");
-    ui.note("Its options for `install` were:");
-    ui.lines([options])
+    let Some(options) = options else {
+        return Ok(());
+    };
+    ui.note(format_args!("Its options for `install` were: {options}"));
+    if ui.data_screen().is_none() {
+        ui.data(options)?;
+    }
+    Ok(())
 }
 
-/// Returns the machine's options for `install`, quoted for a shell or for `xargs`.
+/// Returns the machine's options for `install`, quoted for a shell or for `xargs`. `None` if it is not set up.
 async fn current_options(
     service: &Context,
     changes: ChangeReporter<'_>,
     scope: ConfScope,
-) -> Result<String> {
+) -> Result<Option<String>> {
     let sharing = match service.client() {
         Ok(client) => client.sharing().await.ok(),
         Err(_) => None,
     };
     let setup = LockedMachine::lock(changes, scope)?.setup();
+    if sharing.is_none() && setup.new_caches.is_none() && setup.caches.is_empty() {
+        return Ok(None);
+    }
     let options = install_options(&setup, sharing.as_ref().map(|sharing| &sharing.offer));
     let words: Vec<_> = options.iter().map(|option| quote(option)).collect();
-    Ok(words.join(" "))
+    Ok(Some(words.join(" ")))
 }
 
 /// Asks before the steps that `install` cannot undo. A script may leave a cluster without being asked.

@@ -327,7 +327,9 @@ fn run_minor(changes: ChangeReporter, line: &str) -> Result<()> {
 
 fn execute(line: &str) -> Result<()> {
     let mut command = command(line);
+    // Standard output is for this program's results.
     let status = command
+        .stdout(io::stderr())
         .status()
         .map_err(CliError::file("run", command.get_program()))?;
     if !status.success() {

@@ -102,6 +102,7 @@ fn without_a_package_install_can_be_tried_repeated_and_undone() {
         .root_ok("attic-node uninstall --purge --dry-run")
         .prints("would remove /var/lib/attic-node");
     wait_for_output(machine.user("attic-node doctor").succeeds(), PROVEN);
+    machine.root_ok("attic-node uninstall --purge --no-confirm | xargs -r attic-node install");
     machine.root_ok("/mnt/attic-node uninstall --purge --no-confirm");
     assert_eq!(files(), before);
 }

@@ -75,7 +75,7 @@ fn launchd_runs_the_jobs_from_install_to_uninstall() {
         log.contains(second.trim_start_matches("/nix/store/"))
     });
 
-    machine.root_ok("attic-node uninstall --purge --no-confirm");
+    machine.root_ok("/mnt/attic-node uninstall --purge --no-confirm");
     assert_eq!(jobs(&machine), ["org.nixos.nix-daemon"]);
     assert_eq!(files(&machine), before);
     build(&machine, "third");
