@@ -129,12 +129,14 @@ impl Drop for AdversaryProcess {
 fn a_lying_nix_store_harms_no_download() {
     for mode in [AdversaryMode::WrongStore, AdversaryMode::EmptyStore] {
         let mut sharing = SharingCluster::new(&[LONG_DEADLINE; 2]);
+        let install = |number| sharing.install(&[0], "tool", &TestRng::new(number).bytes(2 << 20));
+        let mut paths: Vec<String> = (0..20).map(install).collect();
+        // The liar would offer a path before the honest member's filter has arrived, and so be its only source.
+        sharing.await_offer(1, 1, &paths.pop().unwrap());
         let _adversary = AdversaryProcess::join(&mut sharing.nodes, mode);
-        let mut number = 0;
         // The order of sources differs from path to path.
         until("the liar to be used", || {
-            number += 1;
-            let path = sharing.install(&[0], "tool", &TestRng::new(number).bytes(2 << 20));
+            let path = paths.pop().expect("the liar is used for one of the paths");
             sharing.await_offer(1, 2, &path);
             sharing.nodes[1].read_complete(&path);
             mode == AdversaryMode::EmptyStore || sharing.status(1).sources == 1

@@ -280,10 +280,9 @@ fn the_addresses_of_former_members_are_forgotten() {
     let mut cluster = ProcessCluster::joined(3);
     let file = cluster[0].data_dir().join("cluster/peers");
     let remembered = || {
-        fs::read_to_string(&file)
-            .unwrap_or_default()
-            .lines()
-            .count()
+        let text = fs::read_to_string(&file).unwrap_or_default();
+        let peers = text.lines().filter_map(|line| line.rsplit('/').next());
+        peers.collect::<std::collections::BTreeSet<_>>().len()
     };
     until("both addresses to be saved", || remembered() == 2);
     let revoked = cluster[2].id();

@@ -173,6 +173,9 @@ fn a_new_machine_replaces_the_server_even_if_it_gets_the_bucket_last_with_garage
     step(&new, LOST_ADMIN, "cluster restore", &[]).prints("[s3]");
     step(&new, LOST_ADMIN, "revoke", &[("NODE", "server")]).prints("[s3]");
     assert!(printed(new.root("attic-node status || :")).contains("no keeper with a bucket"));
+    new.root("attic-node cluster refound --no-confirm")
+        .fails()
+        .prints("[s3]");
     office.add_bucket(&new);
     office.assert_recovered(&new, &ben);
 }
@@ -269,13 +272,19 @@ fn damage_a_secret_a_leaked_token_and_a_stolen_laptop_are_undone_with_garage() {
         "quarantine",
         &[("PATH", &secret)],
     );
-    step(&server, "A secret was pushed", "gc", &[]);
+    step(&ben, "A secret was pushed", "gc", &[]);
+    step(
+        &server,
+        "A secret was pushed",
+        "gc",
+        &[("--full", "--full --force")],
+    );
 
     let token = printed(server.root("attic-node token create --sub ci --validity 1d --push main"));
     let leaked = build(&server, "leaked");
     let push = format!("ATTIC_NODE_TOKEN={token} attic-node push main {leaked}");
     server.user(&push).succeeds();
-    server.root_ok(&command("guides/access.md", "Revoke a token", "--sub"));
+    server.root_ok(&(command("guides/access.md", "Revoke a token", "--sub") + " --no-confirm"));
     step(&server, "A leaked token or ticket", "quarantine", &[]);
     server.user(&push).fails();
 

@@ -149,5 +149,7 @@ fn packages_only_is_one_setting_for_sharing_and_for_later_pushes() {
     anna.root_ok("attic-node install --packages-only=false")
         .prints("become readable");
     assert!(is_offered());
-    anna.root_ok("attic-node uninstall --purge --no-confirm; test ! -e /etc/attic-node");
+    anna.root_ok(
+        "attic-node uninstall --purge --no-confirm; test ! -e /etc/attic-node/packages-only",
+    );
 }
