@@ -29,19 +29,16 @@ if [ ! -x "$tools/zig/bin/cargo-zigbuild" ]; then
 fi
 PATH=$tools/zig/bin:$PATH
 
-# A check uses the oldest compiler that Cargo.toml promises.
-version=1.94.0
-[ "$verb" != check ] || version=$(sed -n 's/^rust-version = "\(.*\)"/\1.0/p' Cargo.toml)
+# A Linux target may end in the oldest glibc to run on.
+rust_target=${target%%.*}
 if command -v micromamba >/dev/null; then
-  [ -x "$tools/rust-$version/bin/cargo" ] ||
+  version=1.96.0
+  [ -d "$tools/rust-$version/lib/rustlib/$rust_target" ] ||
     micromamba create --quiet --yes --no-deps --prefix "$tools/rust-$version" --channel conda-forge "rust=$version" \
-      rust-std-{x86_64-unknown-linux-gnu,aarch64-unknown-linux-gnu,aarch64-apple-darwin}="$version"
+      rust-std-{x86_64-unknown-linux-gnu,"$rust_target"}="$version"
   PATH=$tools/rust-$version/bin:$PATH
 else
-  [ "$verb" = check ] || version=$(sed -n 's/^channel = "\(.*\)"/\1/p' rust-toolchain.toml)
-  # A Linux target may end in the oldest glibc to run on.
-  rustup toolchain install "$version" --no-self-update --profile minimal --target "${target%%.*}"
-  export RUSTUP_TOOLCHAIN=$version
+  rustup target add "$rust_target"
 fi
 
 target_dir=${CARGO_TARGET_DIR:-target}/cross

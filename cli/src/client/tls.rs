@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io;
 use std::path::Path;
 
-use attic_node_core::sys::tls::{client_config, read_certificates};
+use attic_node_core::sys::tls::{client_config, crypto_provider, read_certificates};
 use rustls::ClientConfig;
 use rustls::pki_types::CertificateDer;
 
@@ -29,5 +29,5 @@ impl ExtraCertificates {
 
 /// Must run before reqwest builds a client that has no TLS settings of its own, even one for plain HTTP.
 pub(crate) fn install_crypto_provider() {
-    let _ = rustls::crypto::ring::default_provider().install_default();
+    let _ = crypto_provider().install_default();
 }

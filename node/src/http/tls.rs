@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 use rustls::ServerConfig;
-use rustls::crypto::ring::default_provider;
 use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 use tokio_rustls::TlsAcceptor;
@@ -14,6 +13,7 @@ use tokio_rustls::TlsAcceptor;
 use crate::config::TlsConfig;
 use crate::sys::log::chain;
 use crate::sys::stamp::FileStamp;
+use crate::sys::tls::crypto_provider;
 use crate::sys::tls::server::read_certified_key;
 
 pub(crate) fn acceptor(files: &TlsConfig) -> TlsAcceptor {
@@ -23,7 +23,7 @@ pub(crate) fn acceptor(files: &TlsConfig) -> TlsAcceptor {
         current: Mutex::new((seen, key.map(Arc::new))),
         files: files.clone(),
     };
-    let config = ServerConfig::builder_with_provider(Arc::new(default_provider()))
+    let config = ServerConfig::builder_with_provider(Arc::new(crypto_provider()))
         .with_safe_default_protocol_versions()
         .expect("the default provider supports the default versions")
         .with_no_client_auth()

@@ -163,6 +163,7 @@ mod tests {
             name: name.to_owned(),
             addr,
             index: None,
+            mac_addr: None,
             oper_status: if is_down {
                 IfOperStatus::Down
             } else {

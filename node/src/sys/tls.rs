@@ -9,9 +9,9 @@ use std::sync::{Arc, OnceLock};
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
-use rustls::crypto::ring::default_provider;
 use rustls::crypto::{
-    WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature_with_raw_key,
+    CryptoProvider, WebPkiSupportedAlgorithms, verify_tls12_signature,
+    verify_tls13_signature_with_raw_key,
 };
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
@@ -26,10 +26,19 @@ use crate::sys::text;
 mod certificate;
 pub(crate) mod server;
 
+/// The cryptography of all TLS connections.
+#[expect(
+    deprecated,
+    reason = "ring lacks post-quantum key exchange, but its replacement is a second, large C library"
+)]
+pub fn crypto_provider() -> CryptoProvider {
+    rustls::crypto::ring::default_provider()
+}
+
 /// Settings for a client that trusts `extra` and the system's certificates, which `SSL_CERT_FILE`
 /// and `SSL_CERT_DIR` replace. These are read at the first handshake, so plain HTTP needs none.
 pub fn client_config(extra: Vec<CertificateDer<'static>>) -> ClientConfig {
-    let provider = default_provider();
+    let provider = crypto_provider();
     let verifier = CertificateVerifier {
         extra,
         trusted: OnceLock::new(),

@@ -77,7 +77,7 @@ impl ProxyConnector {
             .no(proxies.except.join(","));
         Self {
             tcp,
-            matcher: Arc::new(matcher.build()),
+            matcher: Arc::new(matcher.build_lossy()),
             watcher: watches_addresses.then(Arc::default),
         }
     }

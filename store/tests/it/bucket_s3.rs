@@ -122,6 +122,8 @@ async fn read_request(stream: &mut TcpStream) -> Option<String> {
 }
 
 fn options() -> S3Options {
+    #[expect(deprecated, reason = "the program uses ring too")]
+    let tls = ClientConfig::builder();
     S3Options {
         endpoint: Some("http://127.0.0.1:1".to_owned()),
         region: None,
@@ -129,7 +131,7 @@ fn options() -> S3Options {
         prefix: "cluster/".to_owned(),
         path_style: None,
         credentials: S3Credentials::new("the-key-id", "the-secret"),
-        tls: ClientConfig::builder()
+        tls: tls
             .with_root_certificates(RootCertStore::empty())
             .with_no_client_auth(),
         page_len: None,

@@ -5,11 +5,11 @@ use std::io;
 use std::path::Path;
 
 use rustls::InconsistentKeys;
-use rustls::crypto::ring::default_provider;
 use rustls::sign::CertifiedKey;
 use thiserror::Error;
 
 use crate::sys::file::FileError;
+use crate::sys::tls::crypto_provider;
 use crate::sys::tls::{X509Certificate, read_certificates, read_private_key};
 
 /// The reason why a certificate cannot be served.
@@ -27,7 +27,7 @@ pub(crate) enum TlsError {
 pub(crate) fn read_certified_key(certificate: &Path, key: &Path) -> Result<CertifiedKey, TlsError> {
     let chain = read(certificate, read_certificates)?;
     let key = read(key, read_private_key)?;
-    let key = default_provider().key_provider.load_private_key(key)?;
+    let key = crypto_provider().key_provider.load_private_key(key)?;
     // The keys are compared here, because rustls's own check refuses any certificate of version 1.
     let certified = X509Certificate::parse(&chain[0]).map(|certificate| certificate.public_key);
     if key.public_key().is_some_and(|own| Some(own) != certified) {

@@ -91,7 +91,8 @@ pub(crate) fn encode(me: NodeId, addresses: &[Multiaddr], ttl: Duration) -> Opti
     let pointer = RData::PTR(PTR(name.clone()));
     message.add_answer(Record::from_rdata(service_name(), ttl, pointer));
     for address in addresses.iter().take(ADDRESSES_MAX) {
-        let text = TXT::new(vec![format!("{PREFIX}{}", join(Some(me), address))]);
+        let text = format!("{PREFIX}{}", join(Some(me), address));
+        let text = TXT::try_new([text.into_bytes()].into_iter()).ok()?;
         message.add_additional(Record::from_rdata(name.clone(), ttl, RData::TXT(text)));
     }
     message.to_vec().ok()
