@@ -6,7 +6,6 @@ use attic_node_core::api::advice;
 use clap::{Command, CommandFactory};
 
 use crate::args::Cli;
-use crate::ui::screen::TerminalSize;
 
 /// A subcommand that `--help` lists, with its examples and its page in the manual.
 struct HelpEntry {
@@ -25,7 +24,9 @@ pub fn command() -> Command {
         let add_examples = |subcommand| entry.add_examples(subcommand);
         command = command.mut_subcommand(entry.subcommand, add_examples);
     }
-    command.help_template(template)
+    // clap wraps this text to the terminal's width, which it does not do for the template.
+    let warning = format!("{} {}", advice::WHAT_LEAVES, advice::TRUST);
+    command.before_help(warning).help_template(template)
 }
 
 /// Replaces the help of `command` by one that fits a single screen, for `-h`.
@@ -48,14 +49,8 @@ fn summary_line(command: &Command, name: &str) -> String {
 /// Builds the template of the top-level `--help`. clap fills in the placeholders in double braces.
 fn template(command: &Command) -> String {
     let commands = advice::office_commands().replace('\n', "\n  ");
-    let warning = TerminalSize {
-        columns: 80,
-        rows: 0,
-    }
-    .wrap("", &format!("{} {}", advice::WHAT_LEAVES, advice::TRUST))
-    .join("\n");
     let mut text = format!(
-        "{{about}}\n\nSet up an office:\n  {commands}\n{warning}\n\n{{usage-heading}} {{usage}}\n"
+        "{{about}}\n\nSet up an office:\n  {commands}\n{{before-help}}{{usage-heading}} {{usage}}\n"
     );
     let style = command.get_styles().get_header();
     for (heading, entries) in GROUPS {
