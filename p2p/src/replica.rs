@@ -94,10 +94,6 @@ pub struct Replica<L> {
     repair: RepairState,
     /// Whether this instance has written to this node's log.
     has_written: bool,
-    /// Bytes written to this node's log since the last scan for obsolete records.
-    bytes_since_scan: usize,
-    /// The value of `bytes_since_scan` that triggers the next scan.
-    scan_after: usize,
     /// The length of this node's log after the last scan or checkpoint; 0 before the first.
     scanned_len: u64,
     /// The time for which a `Tick` was last requested.
@@ -296,8 +292,6 @@ impl<L: LogStore> Replica<L> {
             too_long: BTreeMap::new(),
             repair: RepairState::default(),
             has_written: false,
-            bytes_since_scan: 0,
-            scan_after: SCAN_BYTES_MIN,
             scanned_len: 0,
             wake: None,
             actions: Vec::new(),
@@ -766,6 +760,3 @@ const TOO_LONG_PAUSE: Duration = Duration::from_secs(5 * 60);
 const START_TIMEOUT_ALONE: Duration = Duration::from_secs(3);
 /// How long it waits for a first reply, or for more of its own log, when there are peers.
 const START_TIMEOUT_WITH_PEERS: Duration = Duration::from_secs(30);
-
-/// The least growth of this node's log, in bytes, between two scans for obsolete records.
-const SCAN_BYTES_MIN: usize = 1 << 20;

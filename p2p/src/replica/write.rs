@@ -130,11 +130,10 @@ impl<L: LogStore> Replica<L> {
             // This is the first write since the start, and gossip may not reach the peers yet.
             self.sync.sync_with_all(now);
         }
-        let bytes = staged.segment.bytes();
-        self.bytes_since_scan += bytes.len();
         // A checkpoint adds nothing for peers that are up to date, and the others fetch it.
         if let StagedContent::Records(count) = staged.content {
-            self.actions.push(ReplicaAction::Publish(bytes.clone()));
+            self.actions
+                .push(ReplicaAction::Publish(staged.segment.bytes().clone()));
             self.queue.remove(count, now);
         }
         Ok(())

@@ -57,6 +57,38 @@ fn damage_amid_a_checkpoint_ends_it_and_loses_no_path() {
     author.assert_log_has_all_paths();
 }
 
+#[test]
+fn a_log_is_compacted_however_often_its_author_restarts() {
+    let mut author = CheckpointingReplica::new();
+    let mut longest = 0;
+    for _ in 0..300 {
+        let record = Record::Path(author.cluster.path(1));
+        author.handle(ReplicaEvent::Local(vec![record; 5]));
+        author.handle(ReplicaEvent::Tick);
+        longest = longest.max(author.replica.log().len_bytes(node(1)));
+        author.replica = start(&author.cluster, author.replica.log().inner.clone());
+    }
+    assert!(longest < 40 << 10, "{longest} bytes");
+}
+
+fn start(cluster: &ClusterFixture, log: MemoryLog) -> Replica<StallingLog> {
+    let mut replica = Replica::new(ReplicaSetup {
+        identity: ClusterFixture::identity(1),
+        genesis: cluster.genesis.clone(),
+        certificate: cluster.certificate(1, Scopes::all()),
+        unseal: Arc::new(KeylessUnsealer),
+        log: StallingLog {
+            inner: log,
+            ..StallingLog::default()
+        },
+        log_len_max: u64::MAX,
+        seed: 1,
+    })
+    .unwrap();
+    replica.start_first_log();
+    replica
+}
+
 struct CheckpointingReplica {
     cluster: ClusterFixture,
     replica: Replica<StallingLog>,
@@ -66,17 +98,7 @@ struct CheckpointingReplica {
 impl CheckpointingReplica {
     fn new() -> CheckpointingReplica {
         let cluster = ClusterFixture::new();
-        let mut replica = Replica::new(ReplicaSetup {
-            identity: ClusterFixture::identity(1),
-            genesis: cluster.genesis.clone(),
-            certificate: cluster.certificate(1, Scopes::all()),
-            unseal: Arc::new(KeylessUnsealer),
-            log: StallingLog::default(),
-            log_len_max: u64::MAX,
-            seed: 1,
-        })
-        .unwrap();
-        replica.start_first_log();
+        let mut replica = start(&cluster, MemoryLog::default());
         let now = UnixMillis(1_800_000_000_000);
         replica.handle(now, ReplicaEvent::Local(vec![cluster.config(1)]));
         CheckpointingReplica {
