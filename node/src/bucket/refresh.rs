@@ -222,6 +222,23 @@ impl SharedBucket {
         Ok(Some(span))
     }
 
+    /// Reads the [`SAMPLE_LEN`] entries of a journal that end with the entry `number`.
+    pub(crate) async fn read_entries_up_to(
+        self: &Arc<Self>,
+        keeper: NodeId,
+        number: u64,
+    ) -> Result<Option<JournaledSegments>, BucketError> {
+        let from = key_before_entry(&keeper, number.saturating_sub(SAMPLE_LEN - 1));
+        let page = list_entries_after(&*self.remote, &keeper, &from, 1).await?;
+        let mut entries = page.objects;
+        entries.retain(|entry| entry_number(&entry.key) <= number);
+        let Some(entries) = batches_by_size(&entries).next() else {
+            return Ok(None);
+        };
+        let (span, _) = self.read_entries(keeper, None, entries).await?;
+        Ok(Some(span))
+    }
+
     async fn read_entries(
         self: &Arc<Self>,
         keeper: NodeId,
@@ -383,6 +400,8 @@ const JOURNAL_ENDS_FILE: &str = "journal-ends";
 const SKIPPED_ENTRIES_MIN: usize = 32;
 /// Skipped entries are read in batches of this size, so that new packs can be indexed in between.
 const SKIPPED_BATCH_LEN: usize = 256;
+/// If a node's logs have the segments of this many consecutive entries, they are taken to have those of all earlier ones.
+pub(crate) const SAMPLE_LEN: u64 = 32;
 /// Listing this many packs takes about as long as reading one more entry, because pages are listed sequentially.
 const LISTED_PACKS_PER_ENTRY: usize = 128;
 /// Limits how many long entries are in memory together.

@@ -16,13 +16,15 @@ use attic_p2p::ids::{NodeId, RecordId};
 use attic_p2p::journal::{key_before_entry, parse_entry_key};
 use attic_p2p::segment::Segment;
 use attic_store::bucket::BucketError;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::bucket::journals::entry_number;
-use crate::bucket::refresh::JournaledSegments;
+use crate::bucket::refresh::{JournaledSegments, SAMPLE_LEN};
+use crate::cluster::files::ClusterFiles;
 use crate::cluster::network::context::ClusterContext;
 use crate::durable::missing_segments::UnappliedSegments;
 use crate::durable::write_behind::BucketUploader;
+use crate::sys::file::{FileError, make_dir};
 use crate::sys::log::chain;
 
 /// The way by which new log records of the other keepers reach this node.
@@ -216,24 +218,30 @@ impl JournalLogReader {
                 // The journal ends before the saved position, so it is a different journal.
                 self.positions.remove(&keeper);
             }
-            let position = self.positions.get(&keeper).cloned();
+            let mut position = self.positions.get(&keeper).cloned();
             let Some(end) = end.filter(|end| Some(end) != position.as_ref()) else {
                 continue;
             };
             let must_read = match route {
                 LogUpdateSource::Members => false,
-                // Without a position, every newcomer and every CI job would read the entire journal.
+                // A newcomer relies on the connected keeper, which spares every CI job the search for a position.
                 LogUpdateSource::Both => position.is_some(),
                 LogUpdateSource::Bucket => true,
             };
             if context.is_open(&keeper) {
                 self.compare_with(keeper, end).await;
-            } else if must_read
-                && let Some(span) = writer
-                    .bucket
-                    .read_skipped_entries(keeper, position, None)
-                    .await?
-            {
+                continue;
+            }
+            if !must_read {
+                continue;
+            }
+            if position.is_none() {
+                position = self.find_position(keeper, &end).await?;
+                self.positions
+                    .extend(position.clone().map(|key| (keeper, key)));
+            }
+            let read = writer.bucket.read_skipped_entries(keeper, position, None);
+            if let Some(span) = read.await? {
                 // The local logs count as incomplete until the indexer has read the rest.
                 context.view.replica().set_reading_bucket(true);
                 has_more |= span.last < end;
@@ -248,6 +256,40 @@ impl JournalLogReader {
         Ok(has_more)
     }
 
+    /// Finds an entry up to which the logs have a journal's segments, by sampling ever further before its `end`. A member
+    /// that has recent segments of a keeper has compared logs with it, and so has the earlier ones too.
+    async fn find_position(
+        &self,
+        keeper: NodeId,
+        end: &str,
+    ) -> Result<Option<String>, BucketError> {
+        let BucketUploader {
+            bucket, context, ..
+        } = &*self.writer;
+        let deadline = Instant::now() + LOGS_ARRIVE_WITHIN;
+        while !context.view.has_caught_up()
+            && !context.network.peer_ids().is_empty()
+            && Instant::now() < deadline
+        {
+            sleep(KEEPERS_CONNECT_WITHIN / 10).await;
+        }
+        let mut distance: u64 = 0;
+        // A journal's beginning needs no sample, since reading it costs as much.
+        while let number @ SAMPLE_LEN.. = entry_number(end).saturating_sub(distance) {
+            if let Some(sample) = bucket.read_entries_up_to(keeper, number).await? {
+                let segments: Vec<Segment> = decode(sample.segments).collect();
+                let mut heads = segments.iter().map(Segment::head);
+                if !segments.is_empty()
+                    && !heads.any(|head| context.view.would_accept(head.node, head.seq))
+                {
+                    return Ok(Some(sample.last));
+                }
+            }
+            distance = distance.saturating_mul(4).max(SAMPLE_LEN);
+        }
+        Ok(None)
+    }
+
     /// Saves the positions, once the logs on disk are complete up to them.
     pub(super) async fn save(&mut self) {
         if self.missing.drop_arrived(&self.writer.context.view) > 0
@@ -257,13 +299,11 @@ impl JournalLogReader {
             return;
         }
         self.save_at = Instant::now() + SAVE_EVERY;
-        let keys = self.positions.values();
-        let text: String = keys.map(|key| format!("{key}\n")).collect();
+        let positions = self.positions.clone();
         let saved = self.writer.blocking(move |writer| {
             let BucketUploader { files, context, .. } = writer;
             context.view.sync_logs().map_err(|error| chain(&error))?;
-            let written = files.write_text(POSITIONS_FILE, &text);
-            written.map_err(|error| chain(&error))
+            save_positions(files, &positions).map_err(|error| chain(&error))
         });
         match saved.await {
             Ok(()) => self.saved.clone_from(&self.positions),
@@ -289,6 +329,16 @@ impl JournalLogReader {
     }
 }
 
+/// Records that the logs on disk have the segments of each keeper's journal up to the entry with that key. Blocks.
+pub(crate) fn save_positions(
+    files: &ClusterFiles,
+    positions: &BTreeMap<NodeId, String>,
+) -> Result<(), FileError> {
+    make_dir(&files.bucket_dir())?;
+    let text: String = positions.values().map(|key| format!("{key}\n")).collect();
+    files.write_text(POSITIONS_FILE, &text)
+}
+
 /// Decodes the segments of a journal entry, and skips damaged ones. Their signatures are not checked.
 pub(crate) fn decode(segments: Vec<Vec<u8>>) -> impl Iterator<Item = Segment> {
     let segments = segments.into_iter();
@@ -299,6 +349,8 @@ pub(crate) fn decode(segments: Vec<Vec<u8>>) -> impl Iterator<Item = Segment> {
 const POSITIONS_FILE: &str = "bucket/log-positions";
 /// A former keeper's last entries are always read again, since they name the paths that it has not declared durable.
 const REREAD_ENTRIES: u64 = 8;
+/// How long a newcomer waits for the logs of a connected member, before it looks which entries it lacks.
+const LOGS_ARRIVE_WITHIN: Duration = Duration::from_secs(60);
 const SAVE_EVERY: Duration = Duration::from_secs(10);
 /// How long after startup the keepers are awaited. It leaves time to read the journals before clients need responses.
 pub(super) const KEEPERS_CONNECT_WITHIN: Duration = Duration::from_millis(500);

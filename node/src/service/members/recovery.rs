@@ -29,7 +29,7 @@ use crate::cluster::membership::members::founder;
 use crate::cluster::start::StartReason;
 use crate::durable::check::{bucket_failure, no_bucket};
 use crate::durable::journal::{GENESIS_PREFIX, genesis_key};
-use crate::durable::journal_logs::decode;
+use crate::durable::journal_logs::{decode, save_positions};
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::service::errors::try_blocking;
@@ -53,7 +53,12 @@ pub(crate) async fn rebuild(
     let progress = &services.progress;
     let bucket = PrefixedBucket::new(remote, format!("{id}/"));
     let step = progress.begin("Reading the journals");
-    let (restore, written, damaged) = read_journals(&bucket, &genesis, step).await?;
+    let JournalContents {
+        restore,
+        written,
+        damaged,
+        ends,
+    } = read_journals(&bucket, &genesis, step).await?;
     let _step = progress.begin("Restoring the logs and indexing the packs");
     let files = ClusterFiles::new(&services.local.data);
     let identity = services.local.identity();
@@ -68,6 +73,7 @@ pub(crate) async fn rebuild(
         log.sync().map_err(Failure::internal)?;
         drop(log);
         files.save_escrowed_keys(&escrowed)?;
+        save_positions(&files, &ends).map_err(Failure::internal)?;
         files.save_as_founder(&credentials)?;
         files.restore_owned_keys(id)?;
         Ok((restored, credentials))
@@ -130,17 +136,30 @@ async fn find_genesis(
     found.pop().ok_or(Failure::new(ErrorKind::NotFound, none))
 }
 
-/// Reads the journals. Returns all log segments in them, the ids (*dots*) of the log records whose NARs keepers wrote
-/// into the bucket's *packs* (objects with NAR data), and the number of damaged entries.
+/// What the journals of all keepers contain.
+struct JournalContents {
+    restore: LogRestorer,
+    /// The records whose NARs keepers wrote into the bucket.
+    written: Vec<RecordId>,
+    /// The number of damaged entries.
+    damaged: u64,
+    /// The key of each keeper's last entry.
+    ends: BTreeMap<NodeId, String>,
+}
+
 async fn read_journals(
     bucket: &PrefixedBucket,
     genesis: &ClusterGenesis,
     step: ProgressStep<'_>,
-) -> Result<(LogRestorer, Vec<RecordId>, u64), Failure> {
+) -> Result<JournalContents, Failure> {
     let cluster = genesis.cluster_id();
     let listed = list_journals(bucket).await;
     let listed = listed.map_err(|error| bucket_failure(&error))?;
     let total = listed.len() as u64;
+    let ends = listed
+        .iter()
+        .filter_map(|object| Some((parse_entry_key(&object.key)?.0, object.key.clone())))
+        .collect();
     let mut reads = stream::iter(listed)
         .filter_map(|object| {
             ready(parse_entry_key(&object.key).map(|(keeper, _)| (keeper, object)))
@@ -174,7 +193,12 @@ async fn read_journals(
             restore.add(segment.into());
         }
     }
-    Ok((restore, written, damaged))
+    Ok(JournalContents {
+        restore,
+        written,
+        damaged,
+        ends,
+    })
 }
 
 /// Returns when each member was first revoked, according to the logs in `entries`.

@@ -1,6 +1,8 @@
 //! Tests that the bucket's journals carry log records between members that cannot reach each other.
 
 use attic_p2p::copies::LogSyncState;
+use attic_p2p::journal::{entry_key, journal_prefix};
+use attic_store::bucket::Bucket;
 use attic_store::bucket::memory::MemoryBucket;
 
 use super::{TestKeeper, fetch};
@@ -80,4 +82,43 @@ async fn two_keepers_that_reach_each_other_get_the_skipped_entries_of_a_third() 
         })
         .await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_newcomer_reads_only_the_end_of_an_absent_keepers_journal() {
+    let hub = TestKeeper::start_founder(MemoryBucket::new()).await;
+    let absent = hub.admit_keeper().await;
+    let keeper = absent.member.cluster().context.me;
+    absent.member.until_signer(hub.cache()).await;
+    let entries = || {
+        let mut objects = hub.bucket.objects();
+        objects.retain(|key, _| key.contains(&journal_prefix(&keeper)));
+        objects
+    };
+    let (early, _) = absent.push_durable(1, noise("early", 1000)).await;
+    hub.member.until_known(hub.cache(), &early).await;
+    let (first_key, first) = entries().pop_first().unwrap();
+    absent.partition_from(&hub).await;
+    hub.bucket.set_down(true);
+    let (late, _) = absent.push_durable(2, noise("late", 1000)).await;
+    absent.member.cluster().stop().await;
+
+    // The journal's real entries follow two thousand copies of its first one.
+    let prefix = &first_key[..first_key.find(&journal_prefix(&keeper)).unwrap()];
+    let mut journal = vec![first; 2000];
+    for (key, entry) in entries() {
+        hub.bucket.remove_object(&key);
+        journal.push(entry);
+    }
+    for (number, entry) in (1..).zip(journal) {
+        let key = format!("{prefix}{}", entry_key(&keeper, number, 0));
+        hub.bucket.insert_object(&key, entry);
+    }
+    let newcomer = hub.admit_keeper().await;
+    until("the newcomer has the path that the hub lacks", || {
+        !newcomer.dots(&late).is_empty()
+    })
+    .await;
+    let reads = newcomer.bucket.counters().get.requests;
+    assert!(reads < 200, "{reads} objects were read");
 }
