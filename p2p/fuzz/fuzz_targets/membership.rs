@@ -91,6 +91,7 @@ fn view() -> GateSnapshot {
         issuers: Vec::new(),
         rights: Default::default(),
         departed: Default::default(),
+        forgotten: Default::default(),
         tickets: Default::default(),
         legacy_nodes: Default::default(),
     }

@@ -169,6 +169,8 @@ pub(crate) struct DerivedState {
     pub(crate) has_undecrypted: bool,
     /// Whether one of the author's removals names a record of a CI job whose log was dropped.
     pub(crate) names_dropped_log: bool,
+    /// The logs on which the author's checkpoint depends.
+    pub(crate) dependencies: BTreeSet<NodeId>,
     /// When the node left, unless it has published a certificate since.
     pub(crate) left_at: Option<UnixTime>,
     /// Where the author can be dialed. It is boxed, since most authors have none.

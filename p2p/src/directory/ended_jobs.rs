@@ -1,9 +1,7 @@
-//! Decides when the log of a CI job may be dropped. Each job joins as a short-lived member with a log of its own, which
-//! every node would otherwise keep for ever. A log is a series of numbered *segments* (batches of records).
+//! Decides when the log of a CI job, or of a member that has left, may be dropped. Both are called jobs here.
 //!
-//! A record is *live* while it has an effect, and that effect must outlast the log. So an administrator, the *heir*,
-//! first writes a *repeat* (a copy) of each live record to its own log. If a record cannot be repeated with the same
-//! effect, the log stays. A *dot* is a record's id, and a *removal* is a record that cancels others by their dots.
+//! The effect of a live record must outlast the log. So an administrator, the *heir*, first writes a *repeat* (a copy)
+//! of each live record to its own log. If a record cannot be repeated with the same effect, the log stays.
 
 use std::time::Duration;
 
@@ -15,8 +13,7 @@ use crate::directory::removals::unix_seconds;
 use crate::directory::repeats::CiRecordsToCopy;
 use crate::ids::{CacheId, NodeId, RecordId};
 use crate::log::{LogError, LogStore};
-use crate::membership::Role;
-use crate::membership::certificate::CertIssuer;
+use crate::membership::certificate::{CertIssuer, Certificate};
 use crate::membership::gate::RENEWAL_GRACE;
 use crate::membership::scopes::Scopes;
 use crate::membership::time::UnixTime;
@@ -26,13 +23,11 @@ use crate::record::{
 };
 
 impl Directory {
-    /// The CI jobs that will write no more and whose logs this node has completely, the oldest first.
+    /// The CI jobs and former members that will write no more and whose logs this node has completely, the oldest first.
     ///
     /// **Errors**: returns a member whose older program would wait for ever for a dropped log.
     pub fn ended_jobs(&self, now: UnixTime) -> Result<Vec<NodeId>, NodeId> {
-        // The last segments of a killed job may have reached only a member that is offline. So its log is complete only
-        // if the job has announced leaving, or all members have sent a heartbeat (`presence`) since its certificate
-        // expired. Jobs (`is_temporary`) are not awaited, nor are members that are away longer than tombstones last.
+        // CI jobs are not awaited, nor are members that are away longer than tombstones last.
         let oldest_heartbeat = self
             .members_at(now)
             .filter_map(|member| self.presence(member.node))
@@ -41,22 +36,19 @@ impl Directory {
             })
             .map(|presence| presence.at)
             .min();
+        // Unlike a CI job, a former member may return with its id. An older program would admit it with a dropped log.
+        let includes_members = self
+            .node_without(MemberAbilities::REFUSES_FORGOTTEN, now)
+            .is_none();
         let mut jobs: Vec<_> = self
             .members()
-            .filter(|job| {
-                let has_ended = self.is_temporary(job.node)
-                    && now > job.not_after.plus(LOG_GRACE_PERIOD)
-                    && self.gone_since(job.node, now).is_some();
-                let is_complete =
-                    self.left_at(job.node).is_some() || oldest_heartbeat > Some(job.not_after);
-                // The log of a keeper (a writer of the S3 bucket) stays: its certificate verifies its list of uploads.
-                // Any job with `rights` may have been one, since these replace the role in its certificate.
-                let may_be_keeper = job.role == Role::Keeper || self.rights(job.node).is_some();
-                has_ended && is_complete && !may_be_keeper
-            })
+            .filter(|job| includes_members || self.is_temporary(job.node))
+            .filter(|job| self.has_ended(job, oldest_heartbeat, now))
+            // A keeper's log has the certificate that verifies its journal. Changed rights are bound to the id.
+            .filter(|job| !self.was_ever_keeper(job.node) && self.rights(job.node).is_none())
             .collect();
         if !jobs.is_empty()
-            && let Some(older) = self.legacy_node(now)
+            && let Some(older) = self.node_without(MemberAbilities::FORGETS_JOBS, now)
         {
             return Err(older);
         }
@@ -64,8 +56,26 @@ impl Directory {
         Ok(jobs.into_iter().map(|job| job.node).collect())
     }
 
-    /// A member whose program cannot drop logs. A recent job counts too, since the next will run the same program.
-    fn legacy_node(&self, now: UnixTime) -> Option<NodeId> {
+    /// Whether the grace period after the job's end is over, and no member depends on its log to catch up.
+    fn has_ended(
+        &self,
+        job: &Certificate,
+        oldest_heartbeat: Option<UnixTime>,
+        now: UnixTime,
+    ) -> bool {
+        let Some(gone_since) = self.gone_since(job.node, now) else {
+            return false;
+        };
+        let end = gone_since.max(job.not_after);
+        // The last segments of a killed job may have reached only a member that is offline. And a member that has missed
+        // a checkpoint would take removed records for live without it. In both cases, all members must be back first.
+        let needs_heartbeats =
+            self.left_at(job.node).is_none() || self.first_needed_seq(job.node) > 1;
+        now > end.plus(LOG_GRACE_PERIOD) && (!needs_heartbeats || oldest_heartbeat > Some(end))
+    }
+
+    /// A member whose program lacks `ability`. A recent CI job counts too, since the next will run the same program.
+    fn node_without(&self, ability: MemberAbilities, now: UnixTime) -> Option<NodeId> {
         let older = self.members().find(|member| {
             let may_return = if self.is_temporary(member.node) {
                 now <= member.not_after
@@ -75,7 +85,7 @@ impl Directory {
                     && (member.issuer == CertIssuer::Cluster
                         || now <= member.not_after.plus(RENEWAL_GRACE))
             };
-            may_return && !self.has_ability(member.node, MemberAbilities::FORGETS_JOBS)
+            may_return && !self.has_ability(member.node, ability)
         });
         older.map(|member| member.node)
     }
@@ -96,12 +106,15 @@ impl Directory {
         if !may_write_all || heir == job || log.last_seq(job) != self.seq(job) {
             return Ok(false);
         }
-        // A log that starts with a snapshot stays: other logs may depend on that, and older releases would wait for it.
-        if self.first_needed_seq(job) > 1 {
-            return Ok(false);
-        }
         let (Some(heir), Some(author)) = (self.nodes.number(&heir), self.nodes.number(&job)) else {
             return Ok(false);
+        };
+        // The heir must not vouch for a revoked member, whose log therefore stays while a record needs a repeat.
+        let mut discarded = CiRecordsToCopy::default();
+        let repeats = if self.is_revoked(job) {
+            &mut discarded
+        } else {
+            repeats
         };
         let mut review = JobLogDropCheck {
             directory: self,
@@ -111,7 +124,7 @@ impl Directory {
             repeats,
         };
         let mut has_all = true;
-        for seq in 1..=self.seq(job) {
+        for seq in self.first_needed_seq(job)..=self.seq(job) {
             let damaged = || LogError::damaged(job, seq);
             let segment = log.segment(job, seq)?.ok_or_else(damaged)?;
             for entry in segment.entries() {
@@ -218,12 +231,13 @@ impl<L: LogStore> JobLogDropCheck<'_, L> {
             | Record::PathPart(_) => true,
             // Members publish these again if no other log has them.
             Record::Revoke(_) | Record::Fork(_) | Record::Forget(_) => true,
+            // All members have the logs that a checkpoint depends on: `has_ended` has waited for that.
+            Record::DependsOn(_) => true,
             // The heir does not repeat these, so they keep the log.
             Record::Cache(_)
             | Record::Grant(_)
             | Record::Rights(_)
             | Record::RevokedTokens(_)
-            | Record::DependsOn(_)
             | Record::Sealed(_)
             | Record::Unknown { .. } => false,
         })

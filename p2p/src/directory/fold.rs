@@ -376,8 +376,11 @@ impl Directory {
                     self.fold_fork(proof, Some(author));
                 }
             }
-            // This says which logs must be folded before a checkpoint, and adds nothing to the directory.
-            Record::DependsOn(_) => {}
+            Record::DependsOn(logs) => {
+                let dependencies = &mut self.derived(author)?.dependencies;
+                let free = DEPENDENCIES_MAX - dependencies.len();
+                dependencies.extend(logs.iter().map(|log| log.node).take(free));
+            }
             Record::Remove(_) | Record::Unpin(_) | Record::Sealed(_) | Record::Unknown { .. } => {
                 return None;
             }
@@ -805,3 +808,5 @@ const CACHES_PER_AUTHOR_MAX: usize = 1024;
 const FORKS_MAX: usize = 1 << 16;
 
 const UNCARRIED_MAX: usize = 256;
+/// The most dependencies that are remembered of one log. Further ones only escape [`Directory::legacy_node_policy`].
+const DEPENDENCIES_MAX: usize = 1024;

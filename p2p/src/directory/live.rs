@@ -186,7 +186,9 @@ impl LiveRecordScan<'_> {
                 // These say how far other logs must be applied before the last checkpoint. The new one inherits them,
                 // because a node that starts from it has not seen the last one.
                 for frontier in frontiers {
-                    self.live.add_dependency(frontier.node, frontier.seq);
+                    let end = directory.checkpoint_that_forgets(frontier.node, self.author);
+                    let needed = end.unwrap_or(*frontier);
+                    self.live.add_dependency(needed.node, needed.seq);
                 }
                 return Ok(None);
             }

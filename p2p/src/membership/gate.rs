@@ -69,6 +69,8 @@ pub struct GateSnapshot {
     pub rights: BTreeMap<NodeId, Signed<MemberRights>>,
     /// The nodes that have left. Unlike revoked ones, they are admitted until their certificates expire.
     pub departed: BTreeSet<NodeId>,
+    /// The departed nodes whose logs were dropped. They are refused like revoked ones, which makes `join` take a new id.
+    pub forgotten: BTreeSet<NodeId>,
     /// The members whose certificate is from an open ticket, each with the key of that ticket.
     pub tickets: BTreeMap<NodeId, NodeId>,
     /// Whether, and in which roles, releases are admitted that cannot drop the replicated logs of ended CI jobs.
@@ -171,6 +173,8 @@ fn check_member(
     let not_after = certificate.not_after;
     let fallback = if view.has_lapsed(certificate, now) {
         Err(AdmissionRefusal::Expired { not_after })
+    } else if view.forgotten.contains(&remote) {
+        return Err(AdmissionRefusal::Revoked);
     } else {
         Ok(())
     };
@@ -221,7 +225,9 @@ fn check_join(
     if proof.joiner != remote || proof.listener != view.node {
         return Err(AdmissionRefusal::BadProof);
     }
-    if view.revocations.get(RevokeTarget::Node(remote)).is_some() {
+    if view.revocations.get(RevokeTarget::Node(remote)).is_some()
+        || view.forgotten.contains(&remote)
+    {
         return Err(AdmissionRefusal::Revoked);
     }
     if view.revocations.is_withdrawn(join.invite) {

@@ -101,6 +101,9 @@ impl MemberAbilities {
     /// It reads its bucket for other members. This bit follows its configuration too.
     pub const SHARES_BUCKET: MemberAbilities = MemberAbilities(1 << 9);
 
+    /// It refuses an id whose log was dropped, so that a machine which returns with one takes a new id.
+    pub const REFUSES_FORGOTTEN: MemberAbilities = MemberAbilities(1 << 10);
+
     /// The abilities of this program.
     pub const CURRENT: MemberAbilities = MemberAbilities(
         MemberAbilities::ATTACHMENTS.0
@@ -108,7 +111,8 @@ impl MemberAbilities {
             | MemberAbilities::FORGETS_JOBS.0
             | MemberAbilities::REQUIRED_KEYS.0
             | MemberAbilities::TELLS_PRIVATE.0
-            | MemberAbilities::WITHHOLDS_KEYS.0,
+            | MemberAbilities::WITHHOLDS_KEYS.0
+            | MemberAbilities::REFUSES_FORGOTTEN.0,
     );
 
     /// The union of these abilities and `more`.

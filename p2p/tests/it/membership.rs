@@ -122,6 +122,7 @@ impl SharedNode {
             issuers: Vec::new(),
             rights: Default::default(),
             departed: Default::default(),
+            forgotten: Default::default(),
             tickets: Default::default(),
             legacy_nodes: Default::default(),
         };

@@ -51,6 +51,7 @@ impl HostGate {
             issuers: Vec::new(),
             rights: Default::default(),
             departed: Default::default(),
+            forgotten: Default::default(),
             tickets: Default::default(),
             legacy_nodes: Default::default(),
         };

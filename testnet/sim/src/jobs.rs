@@ -1,8 +1,9 @@
-//! Simulates a year of CI jobs that each push one path to a cache with a retention of 30 days.
+//! Simulates three years of CI jobs that each push one path to a cache with a retention of 30 days.
 //!
 //! The members are real replicas, and the directory decides what is repeated and dropped. Some jobs
 //! are killed, some paths are removed, and some are read later and so outlive their job. The last
-//! member sleeps for 45 days. Gossip loses nothing, and there are no connections.
+//! member sleeps for 45 days, and all restart weekly. Each week a visitor joins, pushes, compacts its log
+//! and leaves. Gossip loses nothing, and there are no connections.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -48,9 +49,12 @@ pub struct ClusterCost {
     pub log_bytes: u64,
     /// The bytes that a new job downloads.
     pub download_bytes: u64,
+    /// The jobs and former members of which only the id is left.
+    pub forgotten: u64,
 }
 
-/// Returns the cost on day 120 and on day 365.
+/// Returns the cost in the fourth month and in the last month of the third year: each time the highest of 30 days,
+/// since logs grow between checkpoints.
 ///
 /// Panics if a job's log is refused, if a path is lost or returns, or if the members disagree.
 pub fn run(size: RunSize) -> [ClusterCost; 2] {
@@ -65,23 +69,28 @@ pub fn run(size: RunSize) -> [ClusterCost; 2] {
     let mut config = credentials.first_config();
     config.retention = Some(RETENTION_DAYS * DAY);
     let config = Record::Cache(Signed::new(config, &credentials.owner));
-    let mut year = YearSimulation {
+    let mut simulation = AgingCluster {
         members: (0..size.members).map(start).collect(),
         credentials,
         size,
         day: 0,
         paths: BTreeMap::new(),
     };
-    year.write(ADMIN, vec![config]);
-    [120, 365].map(|last| {
-        while year.day < last {
-            year.pass_day();
+    simulation.write(ADMIN, vec![config]);
+    [120, 3 * 365].map(|last| {
+        let mut costs = Vec::new();
+        while simulation.day < last {
+            simulation.pass_day();
+            if simulation.day + 30 > last {
+                costs.push(simulation.measure());
+            }
         }
-        year.measure()
+        let highest = costs.into_iter().max_by_key(|cost| cost.download_bytes);
+        highest.expect("some days were measured")
     })
 }
 
-struct YearSimulation {
+struct AgingCluster {
     credentials: ClusterCredentials,
     size: RunSize,
     members: Vec<ReplicaMember>,
@@ -98,7 +107,7 @@ struct LivePath {
     used_on: u64,
 }
 
-impl YearSimulation {
+impl AgingCluster {
     fn pass_day(&mut self) {
         self.day += 1;
         if self.day == ASLEEP.end {
@@ -107,10 +116,58 @@ impl YearSimulation {
         for member in 0..self.awake_count() {
             self.write(member, vec![presence(self.now(), false)]);
         }
+        if self.day.is_multiple_of(7) {
+            self.restart_members();
+            self.host_visitor();
+        }
         self.run_jobs();
         self.read_paths();
         self.remove_paths();
         self.forget_jobs();
+    }
+
+    fn restart_members(&mut self) {
+        for (number, member) in self.members.iter_mut().enumerate() {
+            let identity = self.credentials.identity(number);
+            let log = member.replica.log().clone();
+            *member = ReplicaMember::start(&self.credentials, identity, log);
+        }
+    }
+
+    /// The visitor repeats one record until its log is compacted.
+    fn host_visitor(&mut self) {
+        let now = self.now();
+        let millis = self.millis();
+        let number = FIRST_VISITOR + self.day as usize;
+        let identity = self.credentials.identity(number);
+        let mut visitor = ReplicaMember::start(&self.credentials, identity, MemoryLog::default());
+        visitor.sync_from(millis, &mut self.members[ADMIN]);
+        let (record, hash, path) = self.new_path(number);
+        visitor.write(millis, vec![presence(now, false)]);
+        while visitor.directory().first_needed_seq(visitor.id) == 1 {
+            visitor.write(millis, vec![record.clone(); 50]);
+        }
+        visitor.write(millis, vec![Record::Left(DepartureRecord { at: now })]);
+        let awake = self.awake_count();
+        for member in &mut self.members[..awake] {
+            member.sync_from(millis, &mut visitor);
+        }
+        self.write_copies(&[(hash, path)], Record::Have, Record::Promise);
+        self.paths.insert(hash, path);
+    }
+
+    fn new_path(&self, job: usize) -> (Record, StorePathHash, LivePath) {
+        let mut record = self.credentials.path(job, 1 << 20);
+        record.origin = OriginalPush::Push(self.now());
+        record.used_at = self.now();
+        let hash = *record.info.path.hash();
+        let path = LivePath {
+            job,
+            nar: NarTag::of(&record.info.nar_hash),
+            pushed_on: self.day,
+            used_on: self.day,
+        };
+        (Record::Path(record), hash, path)
     }
 
     fn run_jobs(&mut self) {
@@ -122,20 +179,9 @@ impl YearSimulation {
         let first = self.size.members + self.day as usize * self.size.daily_jobs;
         for job in first..first + self.size.daily_jobs {
             let identity = self.credentials.identity(job);
-            let mut path = self.credentials.path(job, 1 << 20);
-            path.origin = OriginalPush::Push(now);
-            path.used_at = now;
-            let nar = NarTag::of(&path.info.nar_hash);
-            pushed.push((
-                *path.info.path.hash(),
-                LivePath {
-                    job,
-                    nar,
-                    pushed_on: self.day,
-                    used_on: self.day,
-                },
-            ));
-            let mut records = vec![Record::Have(vec![nar]), Record::Path(path)];
+            let (record, hash, path) = self.new_path(job);
+            pushed.push((hash, path));
+            let mut records = vec![Record::Have(vec![path.nar]), record];
             if !job.is_multiple_of(KILLED_EVERY) {
                 records.push(Record::Left(DepartureRecord { at: now }));
             }
@@ -315,6 +361,7 @@ impl YearSimulation {
                 .map(ReplicaMember::log_bytes)
                 .fold(0, u64::max),
             download_bytes,
+            forgotten: job.directory().forgotten_jobs().count() as u64,
         }
     }
 
@@ -363,6 +410,8 @@ impl YearSimulation {
 }
 
 const ADMIN: usize = 0;
+/// Numbers from here on are not those of jobs.
+const FIRST_VISITOR: usize = 1 << 30;
 const DAY: u64 = 24 * 60 * 60;
 const RETENTION_DAYS: u64 = 30;
 const ASLEEP: Range<u64> = 200..245;

@@ -33,6 +33,7 @@ impl AdversaryGateState {
             issuers: Vec::new(),
             rights: Default::default(),
             departed: Default::default(),
+            forgotten: Default::default(),
             tickets: Default::default(),
             legacy_nodes: Default::default(),
         };

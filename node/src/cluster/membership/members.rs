@@ -108,6 +108,7 @@ impl MembershipState {
                 issuers: Vec::new(),
                 rights: BTreeMap::new(),
                 departed: BTreeSet::new(),
+                forgotten: BTreeSet::new(),
                 tickets: BTreeMap::new(),
                 legacy_nodes: LegacyNodePolicy::Admitted,
             })),
@@ -362,6 +363,7 @@ impl MembershipState {
                 .filter(|node| directory.left_at(*node).is_some())
                 .chain(directory.forgotten_jobs())
                 .collect();
+            view.forgotten = directory.forgotten_jobs().collect();
             view.legacy_nodes = directory.legacy_node_policy();
             view.tickets = directory
                 .members()

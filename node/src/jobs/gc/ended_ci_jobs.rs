@@ -1,7 +1,5 @@
-//! Removes the logs of CI jobs that have ended. A *log* is a member's signed list of changes, of which every member has
-//! a copy. Each job joins as a temporary member, so these logs would pile up. An administrator first *repeats* the
-//! job's records that still apply, by copying them to its own log. It then writes a `Forget` record, signed with the
-//! *cluster key* that only administrators have, which makes all members drop the job's log.
+//! Drops the logs of ended CI jobs and of members that have left, which would otherwise pile up. An administrator first
+//! copies the records that still apply to its own log. Its `Forget` record then makes all members drop the logs.
 
 use std::sync::Arc;
 use std::time::Duration;

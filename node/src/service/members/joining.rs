@@ -161,7 +161,7 @@ pub(crate) async fn enter(
         Err(JoinError::Refused(AdmissionRefusal::Revoked))
     );
     if is_revoked {
-        // A key is revoked permanently, but the ticket can admit this node under a new one.
+        // A key that was revoked, or whose log was dropped, is refused for ever. The ticket can admit a new one.
         identity = Identity::generate();
         admitted = get_admitted(services, &identity, ticket, wait).await;
     }

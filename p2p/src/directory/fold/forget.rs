@@ -11,6 +11,7 @@ use std::collections::BTreeSet;
 use std::mem::take;
 
 use crate::directory::Directory;
+use crate::directory::author::AuthorLog;
 use crate::directory::changes::{DirectoryEvent, FoldResult};
 use crate::ids::NodeId;
 use crate::log::{LogError, LogStore};
@@ -19,7 +20,7 @@ use crate::record::{LogPosition, Record, kind};
 use crate::segment::Segment;
 
 impl Directory {
-    /// Whether `node` was a CI job whose log is dropped for good.
+    /// Whether `node` was a CI job or a former member, and its log is dropped for good.
     pub fn is_forgotten(&self, node: NodeId) -> bool {
         !self.forgotten.lists_from(node).is_empty()
     }
@@ -32,10 +33,13 @@ impl Directory {
     /// Decides whether to admit older releases, which cannot drop logs. As *keepers* (members that write the S3 bucket)
     /// they would restore dropped logs from there.
     pub fn legacy_node_policy(&self) -> LegacyNodePolicy {
-        let mut authors = self.authors.values();
+        let names_dropped_log = |author: &AuthorLog| {
+            let mut dependencies = author.derived.dependencies.iter();
+            author.derived.names_dropped_log || dependencies.any(|node| self.is_forgotten(*node))
+        };
         if self.forgotten_jobs().next().is_none() {
             LegacyNodePolicy::Admitted
-        } else if authors.any(|author| author.derived.names_dropped_log) {
+        } else if self.authors.values().any(names_dropped_log) {
             LegacyNodePolicy::Refused
         } else {
             LegacyNodePolicy::NotAsKeepers

@@ -1,4 +1,4 @@
-//! The log of a CI job is dropped only when nothing is lost with it.
+//! The log of a CI job or a former member is dropped only when nothing is lost with it.
 
 use attic_p2p::directory::{CiRecordsToCopy, RecordLiveness, SegmentRejection};
 use attic_p2p::ids::RecordId;
@@ -7,10 +7,11 @@ use attic_p2p::membership::Role;
 use attic_p2p::membership::ended_jobs::EndedJobs;
 use attic_p2p::membership::genesis::ClusterKey;
 use attic_p2p::membership::legacy_nodes::LegacyNodePolicy;
+use attic_p2p::membership::revocation::{Revocation, RevokeTarget};
 use attic_p2p::membership::scopes::Scopes;
 use attic_p2p::record::{
-    Attachment, DepartureRecord, OriginalPush, PathRecord, Pin, Record, RemovalReason,
-    TombstoneRecord,
+    Attachment, DepartureRecord, LogPosition, MemberAbilities, OriginalPush, PathRecord, Pin,
+    Record, RemovalReason, TombstoneRecord,
 };
 use attic_p2p::signed::Signed;
 use attic_store::NarHash;
@@ -242,11 +243,7 @@ fn only_the_cluster_key_drops_a_log() {
 #[test]
 fn a_job_ends_after_its_certificate_and_the_last_older_member() {
     let mut older = CLUSTER.writer(3);
-    let mut fold = fold(&[
-        &admin(),
-        &older,
-        &job(&[Record::Left(DepartureRecord { at: day(0) })]),
-    ]);
+    let mut fold = fold(&[&admin(), &older, &job(&[left(0)])]);
     assert_eq!(fold.directory.ended_jobs(day(31)), Ok(Vec::new()));
     assert_eq!(fold.directory.ended_jobs(day(33)), Err(older.node()));
     fold.append(&mut older, presence(1, false));
@@ -261,6 +258,90 @@ fn a_killed_job_ends_once_every_member_has_sent_a_later_heartbeat() {
     assert_eq!(fold.directory.ended_jobs(day(33)), Ok(Vec::new()));
     fold.append(&mut sleeper, presence(33, false));
     assert_eq!(fold.directory.ended_jobs(day(33)), Ok(vec![node(JOB)]));
+}
+
+#[test]
+fn a_former_member_ends_once_all_members_refuse_its_id() {
+    let mut former = CLUSTER.writer(JOB);
+    former.append(&[presence(0, false), left(40)]);
+    let mut older = CLUSTER.writer(3);
+    let Record::Presence(mut heartbeat) = presence(41, false) else {
+        unreachable!();
+    };
+    heartbeat.abilities = MemberAbilities::FORGETS_JOBS;
+    older.append(&[Record::Presence(heartbeat)]);
+    let mut fold = fold(&[&admin(), &older, &former]);
+    assert_eq!(fold.directory.ended_jobs(day(43)), Ok(Vec::new()));
+    fold.append(&mut older, presence(42, false));
+    assert_eq!(fold.directory.ended_jobs(day(42)), Ok(Vec::new()));
+    assert_eq!(fold.directory.ended_jobs(day(43)), Ok(vec![node(JOB)]));
+}
+
+#[test]
+fn a_former_keeper_never_ends() {
+    let mut former = CLUSTER.newcomer(JOB);
+    let certificate = CLUSTER.certificate_as(Role::Keeper, JOB, Scopes::all());
+    former.append(&[Record::Member(certificate), presence(0, false), left(0)]);
+    let fold = fold(&[&admin(), &former]);
+    assert_eq!(fold.directory.ended_jobs(day(33)), Ok(Vec::new()));
+}
+
+#[test]
+fn the_log_of_a_revoked_member_stays_while_it_has_a_live_record() {
+    let mut admin = admin();
+    let revocation = Revocation::new(
+        CLUSTER.genesis.cluster_id(),
+        RevokeTarget::Node(node(JOB)),
+        day(1),
+    );
+    admin.append(&[Record::Revoke(Signed::new(revocation, &CLUSTER.key))]);
+    let mut fold = fold(&[&job(&[push(7), left(0)]), &admin]);
+    let end = admin.next_dot();
+    assert!(!write_repeats(&mut fold, &mut admin));
+    assert_eq!(admin.next_dot(), end);
+    fold.append(&mut admin, del(vec![first_of_job()]));
+    assert!(write_repeats(&mut fold, &mut admin));
+    fold.append(&mut admin, forget(&CLUSTER.key));
+    assert!(fold.directory.is_revoked(node(JOB)));
+}
+
+#[test]
+fn a_log_with_a_checkpoint_is_dropped_once_every_member_has_been_back() {
+    let mut job = job(&[push(7), left(0)]);
+    let mut admin = admin();
+    let mut sleeper = CLUSTER.writer(3);
+    sleeper.append(&[presence(0, false)]);
+    let mut fold = fold(&[&admin, &sleeper, &job]);
+    let mut entries = vec![(
+        0,
+        0,
+        Record::Member(CLUSTER.certificate(JOB, Scopes::all())),
+    )];
+    entries.extend(fold.live(job.node()));
+    job.checkpoint(&entries);
+    fold.apply_all(job.segments.iter());
+    assert!(fold.directory.first_needed_seq(job.node()) > 1);
+    assert_eq!(fold.directory.ended_jobs(day(33)), Ok(Vec::new()));
+
+    fold.append(&mut sleeper, presence(33, false));
+    assert_eq!(fold.directory.ended_jobs(day(33)), Ok(vec![node(JOB)]));
+    assert!(write_repeats(&mut fold, &mut admin));
+    fold.append(&mut admin, forget(&CLUSTER.key));
+    assert!(fold.has(7));
+}
+
+#[test]
+fn older_programs_are_refused_once_a_log_depends_on_a_dropped_one() {
+    let mut admin = admin();
+    let mut fold = fold(&[&admin, &job(&[])]);
+    let position = LogPosition {
+        node: node(JOB),
+        seq: 1,
+    };
+    fold.append(&mut admin, Record::DependsOn(vec![position]));
+    fold.append(&mut admin, forget(&CLUSTER.key));
+    let policy = fold.directory.legacy_node_policy();
+    assert_eq!(policy, LegacyNodePolicy::Refused);
 }
 
 /// Writes the repeats, and returns whether the job can go then.
@@ -318,6 +399,10 @@ fn push(number: u32) -> Record {
         used_at: day(0),
         ..CLUSTER.path(number)
     })
+}
+
+fn left(on: u64) -> Record {
+    Record::Left(DepartureRecord { at: day(on) })
 }
 
 fn tombstone(number: u32) -> Record {

@@ -42,8 +42,8 @@ impl ReplicaMember {
         replica.start_first_log();
         ReplicaMember {
             id,
+            sent: replica.directory().seq(id),
             replica,
-            sent: 0,
         }
     }
 

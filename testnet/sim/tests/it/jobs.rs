@@ -3,7 +3,7 @@
 use testnet_sim::jobs::{RunSize, run};
 
 #[test]
-fn a_year_of_jobs_costs_little_more_than_four_months() {
+fn after_three_years_only_the_ids_of_former_members_and_jobs_cost_more() {
     let (members, daily_jobs) = match std::env::var("ATTIC_NODE_TEST_JOBS") {
         Ok(jobs) => (10, jobs.parse().expect("a number of jobs")),
         Err(_) => (3, 12),
@@ -12,9 +12,11 @@ fn a_year_of_jobs_costs_little_more_than_four_months() {
         members,
         daily_jobs,
     });
-    println!("day 120: {early:?}\nday 365: {late:?}");
-    assert!(late.logs <= early.logs);
+    println!("month 4: {early:?}\nmonth 36: {late:?}");
+    assert!(late.logs <= early.logs + 1);
     assert!(late.rows <= early.rows * 3 / 2);
-    assert!(late.log_bytes <= early.log_bytes * 3 / 2);
-    assert!(late.download_bytes <= early.download_bytes * 3 / 2);
+    // An id takes 32 bytes, and a log is compacted when a quarter of it is dead.
+    let ids_bytes = (late.forgotten - early.forgotten) * 32 * 3 / 2;
+    assert!(late.log_bytes <= early.log_bytes * 11 / 10 + ids_bytes);
+    assert!(late.download_bytes <= early.download_bytes * 11 / 10 + ids_bytes);
 }

@@ -1,6 +1,7 @@
-//! Tests that the logs of CI jobs are dropped once their certificates have expired.
+//! Tests that the logs of CI jobs and former members are dropped once their certificates have expired.
 
 use std::fs;
+use std::path::Path;
 
 use serde_json::json;
 use testnet::netns::NetnsHandle;
@@ -14,12 +15,7 @@ fn a_newcomer_gets_the_paths_of_a_forgotten_job_but_not_its_log() {
     let dir = temp_dir();
     let clock = dir.path().join("clock");
     fs::write(&clock, "+0d").unwrap();
-    let env = [
-        ("LD_PRELOAD", "/usr/$LIB/faketime/libfaketimeMT.so.1"),
-        ("FAKETIME_TIMESTAMP_FILE", clock.to_str().unwrap()),
-        ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
-    ];
-    let start = || TestNode::on_host(NetnsHandle::machine(), ISOLATED, &env);
+    let start = || start_with_clock(&clock);
     let mut admin = start();
     let ticket = admin.run_ok(&["invite", "--write", "*", "--open"]).stdout;
     admin.run_ok(&["cache", "create", "team", "--private"]);
@@ -72,4 +68,65 @@ fn a_newcomer_gets_the_paths_of_a_forgotten_job_but_not_its_log() {
         assert_eq!(node.narinfo("main", &removed).status, 404);
         assert!(!node.data_dir().join(&log).exists());
     }
+}
+
+#[test]
+fn a_machine_whose_log_was_dropped_joins_again_with_a_new_id() {
+    let dir = temp_dir();
+    let clock = dir.path().join("clock");
+    fs::write(&clock, "+0d").unwrap();
+    let [mut admin, mut witness, mut laptop, mut runner] =
+        [(); 4].map(|()| start_with_clock(&clock));
+    let counted = |admin: &TestNode| admin.run_ok(&["invite", "--write", "main"]).stdout;
+    let open = |admin: &TestNode| {
+        admin
+            .run_ok(&["invite", "--write", "main", "--open"])
+            .stdout
+    };
+    witness.run_ok(&["join", &counted(&admin)]);
+    let mut former = Vec::new();
+    for node in [&laptop, &runner] {
+        node.run_ok(&["join", &counted(&admin)]);
+        let path = random_path("before", 1000);
+        node.run_ok(&["push", "main", &path]);
+        former.push((node.id(), path));
+        node.run_ok(&["leave", "--no-confirm"]);
+    }
+
+    for node in [&mut admin, &mut witness, &mut laptop, &mut runner] {
+        node.stop();
+    }
+    fs::write(&clock, "+40d").unwrap();
+    for node in [&mut admin, &mut witness, &mut laptop, &mut runner] {
+        node.start_again();
+    }
+    until("the logs to go", || {
+        admin.run_ok(&["gc"]);
+        let logs = admin.data_dir().join("cluster/log");
+        former
+            .iter()
+            .all(|(id, _)| !logs.join(format!("{id}.log")).exists())
+    });
+
+    let returning = [(&laptop, counted(&admin)), (&runner, open(&admin))];
+    for ((node, ticket), (id, before)) in returning.into_iter().zip(former) {
+        node.run_ok(&["join", &ticket]);
+        assert_ne!(node.id(), id);
+        let after = random_path("after", 1000);
+        node.run_ok(&["push", "main", &after]);
+        for path in [before, after] {
+            until("the path to be served", || {
+                witness.narinfo("main", &path).status == 200
+            });
+        }
+    }
+}
+
+fn start_with_clock(clock: &Path) -> TestNode {
+    let env = [
+        ("LD_PRELOAD", "/usr/$LIB/faketime/libfaketimeMT.so.1"),
+        ("FAKETIME_TIMESTAMP_FILE", clock.to_str().unwrap()),
+        ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
+    ];
+    TestNode::on_host(NetnsHandle::machine(), ISOLATED, &env)
 }
