@@ -394,10 +394,9 @@ fn a_peer_that_agrees_again_is_trusted_again() {
 fn a_long_log_that_decayed_from_end_to_end_is_repaired() {
     let mut world = TestCluster::new(2);
     for number in 0..DAMAGED_MAX as u32 + 100 {
-        world.event(
-            0,
-            ReplicaEvent::Local(vec![Record::Have(vec![tag(number)])]),
-        );
+        // A log of smaller segments would be compacted.
+        let tags = (0..100).map(|index| tag(number * 100 + index)).collect();
+        world.event(0, ReplicaEvent::Local(vec![Record::Have(tags)]));
         world.run(300);
     }
     let sound = world.logs();

@@ -18,8 +18,8 @@ use crate::cluster::{ClusterFixture, node};
 #[test]
 fn checkpoints_of_many_parts_keep_every_path() {
     let mut author = CheckpointingReplica::new();
-    // The second checkpoint takes half of its paths from the first.
-    for paths in [PATHS, PATHS / 2] {
+    // The second checkpoint takes most of its paths from the first.
+    for paths in [PATHS, PATHS / 4] {
         let first_part = author.push_until_amid_checkpoint(paths);
         author.resume();
         assert_eq!(
