@@ -7,8 +7,8 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use attic_node_core::config::pasted_secrets::{PastedKeyError, public_key};
 use attic_node_core::config::{duration, size};
-use attic_node_core::pasted::{PastedKeyError, public_key};
 use attic_store::cache_name::CacheName;
 use attic_store::signature::PublicKey;
 use attic_store::store_path::StoreDir;

@@ -7,9 +7,9 @@
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
+use attic_node_core::config::data_dir::DataDir;
+use attic_node_core::config::pasted_secrets;
 use attic_node_core::config::{Config, ConfigLayers, ConfigSources};
-use attic_node_core::data_dir::DataDir;
-use attic_node_core::pasted;
 use attic_node_core::sys::file::read_secret;
 use attic_node_core::sys::redact::redact_url;
 
@@ -297,14 +297,14 @@ impl Context {
     /// The token from `--token-file`, or else from the login or the environment.
     fn named_token(&self) -> Result<Option<BearerToken>> {
         if let Some(file) = &self.args.token_file {
-            let text = pasted::token(&pasted::read_private(file)?);
+            let text = pasted_secrets::token(&pasted_secrets::read_private(file)?);
             return parse_token(&text, file).map(Some);
         }
         if !self.reads_token_variable {
             return Ok(self.login_token.clone());
         }
         token_in_environment()
-            .map(|text| parse_token(&pasted::token(&text), Path::new(TOKEN_VARIABLE)))
+            .map(|text| parse_token(&pasted_secrets::token(&text), Path::new(TOKEN_VARIABLE)))
             .transpose()
     }
 }

@@ -15,7 +15,7 @@ use attic_node_core::api::CacheView;
 use attic_node_core::api::command_hints::{NodeLocation, ShellContext};
 use attic_node_core::api::inspect::Severity::{Error, Notice, Warning};
 use attic_node_core::api::inspect::{NodeSummary, Problem};
-use attic_node_core::nix_conf::system_conf_dir;
+use attic_node_core::config::nix_conf::system_conf_dir;
 use attic_node_core::sys::service_manager::{restart_command, start_command};
 use attic_store::clock_offset::ClockOffset;
 

@@ -4,7 +4,7 @@
 
 use std::io::Read;
 
-use attic_node_core::nix_store::derivation::{is_substitutable_by_inputs, outputs};
+use attic_store::derivation::{is_substitutable_by_inputs, outputs};
 
 use crate::build_hook::protocol::HookInput;
 use crate::nix::daemon_proxy::BuildMessageScanner;

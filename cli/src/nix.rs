@@ -10,10 +10,10 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{fs, io};
 
-use attic_node_core::nix_store::derivation::{named_outputs, split_outputs};
-pub use attic_node_core::nix_store::reader::PathRegistration;
-use attic_node_core::nix_store::reader::{NixStoreReader, ValidPath};
+use attic_store::derivation::{named_outputs, split_outputs};
 use attic_store::narinfo::PathInfo;
+pub use attic_store::nix_store_reader::PathRegistration;
+use attic_store::nix_store_reader::{NixStoreReader, ValidPath};
 use attic_store::store_path::{StoreDir, StorePath, StorePathError};
 use thiserror::Error;
 

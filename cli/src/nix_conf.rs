@@ -16,7 +16,7 @@
 //! *adjustment*: whether a final line break had to be added, or the file created. Lines that a person writes into a
 //! block are *foreign*, and move below it when it changes. `block` parses blocks, and `substituter` compares URLs.
 
-use attic_node_core::nix_conf::syntax::{NixConfLine, lines};
+use attic_node_core::config::nix_conf::syntax::{NixConfLine, lines};
 use attic_store::cache_name::CacheName;
 
 use self::block::{ChangeBeforeAppend, MarkedBlock, body_of};

@@ -4,8 +4,8 @@
 
 use attic_node_core::api::name_pattern::{NamePattern, RegexLikePattern};
 use attic_node_core::api::path_filter::{FilterMatch, PathExclusion, PathFilter};
+use attic_node_core::auto_push::policy::attributes::{PathAttributes, PathKind};
 use attic_node_core::config::size;
-use attic_node_core::nix_store::push_policy::attributes::{PathAttributes, PathKind};
 use attic_store::StorePath;
 use clap::Args;
 use serde::{Deserialize, Serialize};

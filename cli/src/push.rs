@@ -32,7 +32,7 @@ use std::thread::available_parallelism;
 use attic_node_core::api::path_filter::{PathExclusion, PathFilter};
 use attic_node_core::api::quarantine::Quarantine;
 use attic_node_core::api::{PlanPath, PlanRequest, PushPlanReply};
-use attic_node_core::nix_store::push_policy::attributes::PathPrivacy;
+use attic_node_core::auto_push::policy::attributes::PathPrivacy;
 use attic_store::cache_name::CacheName;
 use attic_store::chunker::ChunkerParams;
 use attic_store::frame::FrameEncoder;

@@ -27,10 +27,10 @@ use std::thread;
 use std::time::Duration;
 
 use attic_node_core::api::path_filter::QueuePushTarget;
-pub(crate) use attic_node_core::push_queue::INCOMING_FILE;
-use attic_node_core::push_queue::dropped::{DropCause, DroppedCounts};
-use attic_node_core::push_queue::kept_local;
-use attic_node_core::push_queue::{
+pub(crate) use attic_node_core::auto_push::queue::INCOMING_FILE;
+use attic_node_core::auto_push::queue::dropped::{self, DropCause};
+use attic_node_core::auto_push::queue::kept_local;
+use attic_node_core::auto_push::queue::{
     LOCK_FILE, PENDING_FILE, QueueRecord, RECORD_FILES, TAKEN_FILE, TARGET_FILE, visit_records,
 };
 use attic_node_core::sys::clock::unix_now;
@@ -107,7 +107,7 @@ impl PushQueue {
         }
         let metadata = fs::metadata(&self.dir).map_err(failed("read", &self.dir))?;
         if metadata.uid() == user.as_raw() {
-            let _ = DroppedCounts::create_dir(&self.dir);
+            let _ = dropped::create_dir(&self.dir);
             Ok(())
         } else {
             Err(others(metadata.uid()))
@@ -152,12 +152,12 @@ impl PushQueue {
 
     /// Counts dropped paths for `status`. The caller also prints their names, so a failure loses only the count.
     pub(crate) fn count_dropped(&self, cause: DropCause, paths: usize) {
-        let _ = DroppedCounts::add(&self.dir, cause, paths, unix_now());
+        let _ = dropped::add(&self.dir, cause, paths, unix_now());
     }
 
     /// Counts, for `status`, a build that was skipped because an `attic-node exec` has reserved it to push it itself.
     pub(crate) fn count_reserved(&self, build: &StorePath) {
-        let _ = DroppedCounts::add_reserved(&self.dir, build);
+        let _ = dropped::add_reserved(&self.dir, build);
     }
 
     /// Records, for `status`, the builds that `--packages-only` keeps on this machine. A failure is ignored.

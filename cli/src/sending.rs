@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use attic_node_core::api::PLAN_PATHS_MAX;
-use attic_node_core::nix_store::push_policy::attributes::QuarantineMatch;
+use attic_node_core::auto_push::policy::attributes::QuarantineMatch;
 use attic_store::cache_name::CacheName;
 use attic_store::narinfo::PathInfo;
 use attic_store::store_path::{StoreDir, StorePath};

@@ -5,7 +5,7 @@
 //! may be stale, so data is verified before use. Packs are discovered by periodic listings, and in between from
 //! *journals*: the numbered objects in which each *keeper* (a member that may write the bucket) records its writes.
 //!
-//! `refresh` updates the index, and `journals` searches journals. `chunks` serves downloads, with reads grouped by
+//! `refresh` updates the index, and `journals` searches journals. Reads are grouped by
 //! `runs`. `confirm` checks that NARs are complete. `damage` and `verify` handle corrupt packs, `losses` missing ones,
 //! and `outage` logs failures. `s3` opens the bucket, `prefixed` confines a cluster to its part of it, and `clock` and
 //! `listing_order` probe the server. `objects` reads another program's bucket, for imports.
@@ -38,7 +38,6 @@ use crate::sys::expiring_map::{ExpiringMap, expiring_map};
 use crate::sys::log::chain;
 use crate::sys::task::{blocking, joined, spawn};
 
-pub(crate) mod chunks;
 pub(crate) mod clock;
 pub(crate) mod confirm;
 pub(crate) mod damage;
@@ -49,13 +48,13 @@ pub mod objects;
 pub(crate) mod outage;
 pub(crate) mod prefixed;
 pub(crate) mod refresh;
-mod runs;
+pub(crate) mod runs;
 pub(crate) mod s3;
 pub(crate) mod verify;
 
 /// The cluster's bucket, with its local index and all that this node knows about damage, losses and outages.
 ///
-/// Downloads and uploads to peers read through it. Background *workers* in `durable/` refresh it and write packs.
+/// Downloads and uploads to peers read through it. Background *workers* in `jobs/bucket/` refresh it and write packs.
 pub(crate) struct SharedBucket {
     pub(crate) remote: Arc<dyn Bucket>,
     /// Display name: `s3://bucket/prefix`.

@@ -24,6 +24,7 @@ mod clock;
 pub(crate) mod deletion;
 pub(crate) mod directory;
 pub(crate) mod error;
+pub(crate) mod exchange;
 pub(crate) mod files;
 pub(crate) mod membership;
 pub(crate) mod network;

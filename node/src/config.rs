@@ -32,8 +32,11 @@ pub use self::keys::{
 };
 pub use self::value::{UnixSocketSetting, duration, path, size, size_cap, url_priority};
 
+pub mod data_dir;
 mod error;
 pub mod keys;
+pub mod nix_conf;
+pub mod pasted_secrets;
 mod read;
 pub(crate) mod s3;
 mod show;

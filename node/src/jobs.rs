@@ -1,5 +1,6 @@
-//! The background jobs, except those for the S3 bucket, which are in [`durable`](crate::durable).
+//! The background jobs.
 //!
+//! `bucket` makes paths durable, and collects the bucket.
 //! `copies` copies paths between members, and `eviction_guard` protects those copies. `gc` frees unused paths, and
 //! `history` remembers its results. `attach` links uploaded build logs to their paths. `keys` follows key rotations,
 //! `member` maintains this node's membership, and `traffic` saves statistics. `state` has the handles that jobs share.
@@ -16,6 +17,7 @@ use crate::jobs::state::JobContext;
 use crate::sys::worker::WorkerSet;
 
 pub(crate) mod attach;
+pub(crate) mod bucket;
 pub(crate) mod copies;
 pub(crate) mod eviction_guard;
 pub(crate) mod gc;

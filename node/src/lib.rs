@@ -6,9 +6,9 @@
 //! |---|---|---|
 //! | [`Node`](node::Node) | `node.rs` | the data directory's lock, the listeners, the workers, and `Services` |
 //! | `Services` | `service.rs` | what requests use: `LocalNode`, `JobContext`, `PathResolver`, tokens, push sessions, and the `Cluster`, if any |
-//! | `LocalNode` | `local.rs` | what needs no network: configuration, store, caches, this machine's Nix store, metrics |
+//! | `LocalNode` | `local_node.rs` | what needs no network: configuration, store, caches, this machine's Nix store, metrics |
 //! | `JobContext` | `jobs/state.rs` | what the background jobs of every node share, such as the history of collections |
-//! | `PathResolver` | `resolve.rs` | the downloads and the upstreams |
+//! | `PathResolver` | `fetch/resolve.rs` | the downloads and the upstreams |
 //! | `Cluster` | `service/cluster.rs` | what ends when the node leaves: members, lookups, tasks, `LogWritingComponents`, `ClusterContext` |
 //! | `LogWritingComponents` | `cluster/start.rs` | the parts that write this node's log or follow the directory: announcer, promises, retention |
 //! | `ClusterContext` | `cluster/network/context.rs` | the handles that a cluster's parts share: network, directory, events, `LocalNode` |
@@ -17,10 +17,10 @@
 //!
 //! 1. `http/serve.rs` accepts the connection, and `http.rs` routes the request and checks the right to read.
 //! 2. `http/narinfo.rs`, then `http/nar.rs`, respond from the store if the path is there.
-//! 3. Otherwise `resolve.rs` queries the sources in `source/`: `peers.rs`, `bucket.rs`, `nix_stores.rs`, `upstream.rs`.
-//! 4. `download.rs` starts or joins the download. On another member, `provider.rs` sends the bytes.
-//! 5. `download/verify.rs` checks them, while `download/reader.rs` passes them to Nix.
-//! 6. `download/store_queue.rs` stores the NAR, and `download/publish.rs` publishes its path.
+//! 3. Otherwise `fetch/resolve.rs` queries the sources in `fetch/source/`: `peers.rs`, `bucket.rs`, `nix_stores.rs`, `upstream.rs`.
+//! 4. `fetch/download.rs` starts or joins the download. On another member, `serve_peers.rs` sends the bytes.
+//! 5. `fetch/download/verify.rs` checks them, while `fetch/download/reader.rs` passes them to Nix.
+//! 6. `fetch/download/store_queue.rs` stores the NAR, and `fetch/download/publish.rs` publishes its path.
 //!
 //! # A push
 //!
@@ -29,7 +29,7 @@
 //! 3. `service/push/commit.rs` assembles and verifies the NARs.
 //! 4. `caches/publish.rs` signs and publishes the paths. Without the key, `service/push/signing.rs` has a member sign.
 //! 5. `cluster/paths/announce.rs` announces the paths to the cluster.
-//! 6. `jobs/copies.rs` has other members keep copies, and `durable.rs` writes to the bucket.
+//! 6. `jobs/copies.rs` has other members keep copies, and `jobs/bucket.rs` writes to the bucket.
 //!
 //! `nix copy` passes `http/upload.rs` and `service/push/upload.rs` instead of the first three.
 //!
@@ -52,20 +52,19 @@
 //!
 //! | layer | |
 //! |---|---|
-//! | `node` | starts and stops everything |
-//! | `http` | parses a request, calls one function, renders the response |
+//! | `node`, `fuzz`, `testing` | start and stop a node; entry points for fuzzers and tests |
+//! | `http` | parses a request, calls one function, renders the response; the web page |
 //! | `service` | the operations: push, join, leave, status |
-//! | `durable`, then `jobs` | background work for the bucket, and for the node and its cluster |
-//! | `fetch_ahead` | downloads the NARs that Nix is about to request |
-//! | `resolve`, `provider` | order the sources of a missing path; serve NARs to other members |
-//! | `source` | peers, bucket, members' Nix stores, upstreams |
-//! | `download` | verifies, serves and keeps what a source sends |
-//! | `cluster` | the logs, the members and the lookups |
-//! | `local` | the node without a network: its store and its caches |
-//! | `prerequisites` | checks the addresses and files that the configuration names |
-//! | `auth`, `bucket`, `caches`, `exchange`, `nix_store`, `pasted` | tokens; S3; caches; chunk requests to peers; this machine's Nix store; parsing pasted text |
-//! | `api`, `config`, `metrics` | plain data |
-//! | `data_dir`, `nix_conf`, `push_queue` | the files that the node shares with the command line |
+//! | `jobs` | background work: copies, expiry, writing to the bucket and collecting it |
+//! | `serve_peers`, `build_once` | send NARs to other members; advise Nix's build hook |
+//! | `fetch` | gets a missing path from members, the bucket or an upstream |
+//! | `cluster` | the members, their logs, and the requests and streams to them |
+//! | `local_node` | the node without a network: its store, and the parts below |
+//! | `nix_store` | reads this machine's Nix store, and chooses the paths to offer |
+//! | `auto_push`, `bucket` | what an automatic push sends, and its queue; the index of the S3 bucket, and reads from it |
+//! | `auth`, `caches` | tokens; the caches' settings and keys, and publishing |
+//! | `config`, `metrics` | the configuration, the data directory and Nix's settings; the Prometheus series |
+//! | `api` | the JSON types that server and clients share |
 //! | `sys` | tools that know nothing about the node |
 //!
 //! ```
@@ -86,34 +85,23 @@
 
 pub mod api;
 mod auth;
+pub mod auto_push;
 mod bucket;
-mod builds;
+mod build_once;
 mod caches;
 mod cluster;
 pub mod config;
-pub mod data_dir;
-mod download;
-mod durable;
-mod exchange;
-mod fetch_ahead;
+mod fetch;
 #[cfg(feature = "testing")]
 pub mod fuzz;
 mod http;
 mod jobs;
-mod local;
+mod local_node;
 mod metrics;
-pub mod nix_conf;
 pub mod nix_store;
 pub mod node;
-pub mod offline;
-pub mod pasted;
-pub mod prerequisites;
-mod provider;
-pub mod push_queue;
-mod resolve;
+mod serve_peers;
 mod service;
-mod source;
-
 pub mod sys;
 #[doc(hidden)]
 #[cfg(feature = "testing")]
@@ -126,3 +114,4 @@ pub use bucket::s3::BucketSetupError;
 pub use caches::CacheError;
 pub use cluster::error::ClusterStartError;
 pub use cluster::files::ClusterFileError;
+pub use service::prerequisites;

@@ -21,19 +21,19 @@ use crate::auth::{AdminToken, Authenticator};
 use crate::bucket::s3::BucketSetupError;
 use crate::caches::{CacheError, CacheRegistry};
 use crate::cluster::error::ClusterStartError;
+use crate::config::data_dir::{DataDir, DataDirLock};
 use crate::config::{Config, StoreConfig, UnixSocketSetting};
-use crate::data_dir::{DataDir, DataDirLock};
 use crate::http::serve::serve;
 use crate::http::state::HttpServer;
 use crate::http::{ListenerHandler, SocketKind, tls};
 use crate::jobs;
-use crate::local::LocalNode;
+use crate::local_node::LocalNode;
 use crate::node::listeners::{ListenAddress, ListenRetrier, ListenerBinding, SocketPath};
-use crate::prerequisites::{UnmetPrerequisite, unmet_prerequisites};
-use crate::provider::nix_store::NixStoreWatcher;
+use crate::serve_peers::nix_store::NixStoreWatcher;
 use crate::service::Services;
 use crate::service::members::declared_config::{ConfigApplier, make_declared_caches_private};
 use crate::service::members::membership::resume;
+use crate::service::prerequisites::{UnmetPrerequisite, unmet_prerequisites};
 use crate::service::push::session_reaper::SessionReaper;
 use crate::service::status::stalls::LogStallWatcher;
 use crate::sys::file::{FileError, FileMode, overwrite_file, remove_file, replace_file};
@@ -44,6 +44,7 @@ use crate::sys::worker::WorkerSet;
 pub use self::listeners::ListenError;
 
 mod listeners;
+pub mod offline;
 
 /// A running node. Dropping it closes all connections at once; [`Node::shutdown`] is graceful.
 pub struct Node {

@@ -10,11 +10,11 @@ use attic_store::Store;
 use futures::future::{BoxFuture, join};
 use tokio::time::Instant;
 
-use crate::download::error::DownloadError;
-use crate::download::reader::DownloadReader;
-use crate::download::spec::{DownloadPurpose, NarEncoding};
-use crate::exchange::BanCause;
-use crate::exchange::announced::AnnouncedNar;
+use crate::caches::announced_nar::AnnouncedNar;
+use crate::cluster::exchange::BanCause;
+use crate::fetch::download::error::DownloadError;
+use crate::fetch::download::reader::DownloadReader;
+use crate::fetch::download::spec::{DownloadPurpose, NarEncoding};
 use crate::tests::world::{
     ServingMode, TestPeer, generous_deadline, noise, read, until, wait_for_sources,
 };

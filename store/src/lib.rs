@@ -61,6 +61,7 @@ pub mod cache_name; // Validates the names of caches.
 pub mod chunker; // Cuts NARs into chunks.
 pub mod clock_offset; // Prints the difference between two clocks.
 pub mod delta; // Compresses a part of a NAR against an older version.
+pub mod derivation; // Parses derivations.
 pub mod frame; // Compresses chunks.
 pub mod hash; // Defines the hash types.
 #[cfg(feature = "backends")]
@@ -71,6 +72,7 @@ pub mod local_addresses; // Detects the loss of a local IP address.
 pub mod manifest; // Encodes manifests.
 pub mod nar; // Parses and writes NARs.
 pub mod narinfo; // Parses and prints narinfos.
+pub mod nix_store_reader; // Defines the interface to a Nix store.
 pub mod nix_wire; // Encodes the values of Nix's daemon protocol.
 pub mod nixbase32; // Encodes Nix's base 32.
 pub mod pack_id; // Names packs.

@@ -18,25 +18,10 @@ Module = tuple[str, ...]
 Graph = dict[Module, set[Module]]
 
 CRATES = ["store", "p2p", "node", "cli", "testnet", "testnet/sim"]
-# The top-level modules of node/, lowest first.
-LAYERS = [
-    ["sys"],
-    ["data_dir", "nix_conf", "push_queue"],
-    ["api", "config", "metrics"],
-    ["auth", "bucket", "caches", "exchange", "nix_store", "pasted"],
-    ["prerequisites"],
-    ["local"],
-    ["cluster"],
-    ["download"],
-    ["source"],
-    ["provider", "resolve"],
-    ["builds", "fetch_ahead"],
-    ["jobs"],
-    ["durable"],
-    ["service"],
-    ["http"],
-    ["node", "offline", "fuzz", "testing"],
-]
+# The front page of node/ has a table of its modules, with one row for each layer and the highest first.
+FRONT_PAGE = Path(__file__).parents[2] / "node/src/lib.rs"
+LAYER_ROWS = re.findall(r"^//! \| (`.*?) \|", FRONT_PAGE.read_text().split("# Layers")[1], re.MULTILINE)
+LAYERS: list[list[str]] = [re.findall(r"`(\w+)`", row) for row in reversed(LAYER_ROWS)]
 USE = re.compile(r"\buse ([\w:{},\s*]+);")
 RE_EXPORT = re.compile(r"\bpub\S* " + USE.pattern)
 PATH = re.compile(r"\b(?:crate|super)(?:::\w+)+")
@@ -59,7 +44,7 @@ def upward_imports(graph: Graph) -> Iterator[str]:
     layer = {name: number for number, names in enumerate(LAYERS) for name in names}
     for module, used in graph.items():
         if module and module[0] not in layer:
-            yield f"{module[0]} is in no layer: add it to LAYERS in {Path(__file__).name}"
+            yield f"{module[0]} is in no layer: add it to the table in node/src/lib.rs"
         elif module:
             above = (other for other in used if other and layer.get(other[0], 0) > layer[module[0]])
             yield from (f"{name(module)} imports {name(other)} from above" for other in above)

@@ -3,7 +3,7 @@
 use std::num::NonZeroUsize;
 use std::path::PathBuf;
 
-use attic_node_core::pasted::public_key;
+use attic_node_core::config::pasted_secrets::public_key;
 use attic_store::cache_name::CacheName;
 use attic_store::signature::PublicKey;
 use clap::{Args, Subcommand};

@@ -13,7 +13,7 @@ use attic_node_core::api::builds::{
     BuildAdvice, BuildAdviceRequest, BuildEndEvent, BuildHookReport, BuildOutputs, BuildingMember,
     CallingNixProcess, PeerBuiltOutputs, main_output,
 };
-use attic_node_core::nix_store::derivation::{is_substitutable_by_inputs, outputs};
+use attic_store::derivation::{is_substitutable_by_inputs, outputs};
 use tokio::runtime::{self, Runtime};
 use tokio::time::timeout;
 

@@ -5,8 +5,8 @@ use std::fs;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
+use attic_node_core::config::data_dir::DataDir;
 use attic_node_core::config::{Config, UnixSocketSetting};
-use attic_node_core::data_dir::DataDir;
 use attic_node_core::prerequisites::is_absent_address;
 
 use crate::client::error::{ClientError, Result};

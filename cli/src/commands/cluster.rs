@@ -7,7 +7,7 @@
 
 use attic_node_core::api::cluster::RestoreFromBucketRequest;
 use attic_node_core::api::{ClusterCache, ClusterInitRequest, ClusterView, RenamedCache};
-use attic_node_core::pasted;
+use attic_node_core::config::pasted_secrets;
 
 use crate::args::cluster::ClusterCommand;
 use crate::args::flags::JsonArgs;
@@ -44,7 +44,9 @@ pub(super) async fn run(context: &Context, subcommand: ClusterCommand) -> Result
         } => backup::refound(context, force, confirm, json).await,
         ClusterCommand::Rebuild(args) => {
             let request = RestoreFromBucketRequest {
-                cluster_key: pasted::cluster_key(&pasted::read_private(&args.cluster_key)?),
+                cluster_key: pasted_secrets::cluster_key(&pasted_secrets::read_private(
+                    &args.cluster_key,
+                )?),
                 cluster: args.cluster,
             };
             rebuild(context, request, args.json).await

@@ -2,8 +2,8 @@
 
 use std::path::PathBuf;
 
+use attic_node_core::config::data_dir::DataDir;
 use attic_node_core::config::{Config, ConfigLayers, defaults_text};
-use attic_node_core::data_dir::DataDir;
 use attic_node_core::prerequisites::{UnmetPrerequisite, bucket_key_fault, unmet_prerequisites};
 
 use crate::args::ConfigCommand;

@@ -4,8 +4,8 @@
 use std::fs;
 use std::path::Path;
 
-use attic_node_core::nix_store::derivation::split_outputs;
 use attic_store::cache_name::CacheName;
+use attic_store::derivation::split_outputs;
 use attic_store::{StorePath, StorePathHash};
 
 use crate::args::StorePathArg;

@@ -7,7 +7,7 @@
 use std::future::pending;
 use std::os::unix::process::ExitStatusExt;
 
-use attic_node_core::nix_store::push_policy::attributes::PushTrigger;
+use attic_node_core::auto_push::policy::attributes::PushTrigger;
 use tokio::process::Command;
 
 use self::private::PrivateBuildNotifier;

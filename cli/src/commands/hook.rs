@@ -13,9 +13,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 use std::{env, panic, process, thread};
 
-use attic_node_core::nix_store::derivation::is_shell;
-use attic_node_core::push_queue::dropped::DropCause;
-use attic_node_core::push_queue::reservations::ExecReservations;
+use attic_node_core::auto_push::queue::dropped::DropCause;
+use attic_node_core::auto_push::queue::reservations::ExecReservations;
+use attic_store::derivation::is_shell;
 use attic_store::store_path::StorePath;
 use clap::Parser;
 use thiserror::Error;

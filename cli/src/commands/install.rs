@@ -15,8 +15,8 @@ use std::time::{Duration, Instant};
 use attic_node_core::api::cluster::ticket_cluster;
 use attic_node_core::api::sharing::ShareState;
 use attic_node_core::api::{JoinRequest, advice};
-use attic_node_core::data_dir::DataDir;
-use attic_node_core::nix_store::push_policy::local_builds::queue_target;
+use attic_node_core::auto_push::policy::local_builds::queue_target;
+use attic_node_core::config::data_dir::DataDir;
 use attic_node_core::sys::service_manager::is_launchd;
 use tokio::time::sleep;
 

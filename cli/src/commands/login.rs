@@ -3,7 +3,7 @@
 use std::path::{self, Path};
 
 use attic_node_core::api::ErrorKind;
-use attic_node_core::pasted;
+use attic_node_core::config::pasted_secrets;
 
 use crate::args::login::LoginArgs;
 use crate::client::{Client, ClientError, Endpoint};
@@ -109,14 +109,14 @@ fn login_from_args(
 fn given_token(context: &Context, args: &LoginArgs) -> Result<Option<String>> {
     let text = match (&args.token, &context.global_args().token_file) {
         (Some(given), _) => secret::read(given).map_err(CliError::file("read token", given))?,
-        (None, Some(file)) => pasted::read_private(file)?,
+        (None, Some(file)) => pasted_secrets::read_private(file)?,
         (None, None) if args.address.is_some() && secret::is_input_redirected() => {
-            let piped = pasted::read_private(Path::new("-"))?;
-            return Ok(Some(pasted::token(&piped)).filter(|token| !token.is_empty()));
+            let piped = pasted_secrets::read_private(Path::new("-"))?;
+            return Ok(Some(pasted_secrets::token(&piped)).filter(|token| !token.is_empty()));
         }
         (None, None) => return Ok(None),
     };
-    Ok(Some(pasted::token(&text)))
+    Ok(Some(pasted_secrets::token(&text)))
 }
 
 fn list(ui: &Ui, logins: &LoginsFile) -> Result<()> {

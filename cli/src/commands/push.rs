@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use attic_node_core::nix_store::push_policy::inputs::InputGraph;
+use attic_node_core::auto_push::policy::inputs::InputGraph;
 use attic_store::{CacheName, StorePath};
 
 use self::selection::{PathSelection, UnusableArguments, may_build, path_arguments, select};

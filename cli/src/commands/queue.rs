@@ -6,9 +6,9 @@
 use std::time::{Duration, Instant};
 
 use attic_node_core::api::path_filter::QueuePushTarget;
+use attic_node_core::auto_push::policy::attributes::PushTrigger;
+use attic_node_core::auto_push::queue::reservations::ExecReservations;
 use attic_node_core::config::XdgBaseDir;
-use attic_node_core::nix_store::push_policy::attributes::PushTrigger;
-use attic_node_core::push_queue::reservations::ExecReservations;
 use serde_json::json;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;

@@ -7,7 +7,7 @@ use std::path::Path;
 use attic_node_core::api::token::{
     CacheRights, Rights, TokenCreateReply, TokenCreateRequest, TokenReport, TokenRevoke, TokenView,
 };
-use attic_node_core::pasted;
+use attic_node_core::config::pasted_secrets;
 
 use crate::args::token::{TokenCommand, TokenCreateArgs, TokenRevokeArgs};
 use crate::context::Context;
@@ -65,10 +65,10 @@ fn print_created(ui: &Ui, created: &TokenCreateReply) -> Result<()> {
 /// Extracts the token from `given`, or from standard input for `-`, without the stray text that pasting may add.
 fn read(given: String) -> Result<String> {
     if given != "-" {
-        return Ok(pasted::token(&given));
+        return Ok(pasted_secrets::token(&given));
     }
-    let text = pasted::read_private(Path::new("-"))?;
-    Ok(pasted::token(&text))
+    let text = pasted_secrets::read_private(Path::new("-"))?;
+    Ok(pasted_secrets::token(&text))
 }
 
 async fn inspect(context: &Context, token: String, json: bool) -> Result<()> {

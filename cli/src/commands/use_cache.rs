@@ -6,7 +6,7 @@
 use std::path::{Path, PathBuf};
 
 use attic_node_core::api::{CacheView, advice};
-use attic_node_core::nix_conf::system_conf_dir;
+use attic_node_core::config::nix_conf::system_conf_dir;
 use attic_store::cache_name::CacheName;
 use rustix::process::geteuid;
 

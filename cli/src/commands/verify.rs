@@ -3,7 +3,7 @@
 
 use attic_node_core::api::{VerifyReply, VerifyRequest};
 use attic_node_core::config::Config;
-use attic_node_core::offline::OfflineStore;
+use attic_node_core::node::offline::OfflineStore;
 use tokio::task::spawn_blocking;
 
 use crate::args::VerifyArgs;

@@ -9,7 +9,7 @@ use std::mem::take;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use attic_node_core::nix_store::push_policy::attributes::PushTrigger;
+use attic_node_core::auto_push::policy::attributes::PushTrigger;
 use attic_store::store_path::StorePath;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;

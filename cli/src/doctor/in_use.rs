@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use attic_node_core::api::command_hints::NodeLocation;
-use attic_node_core::nix_conf::system_conf_dir;
+use attic_node_core::config::nix_conf::system_conf_dir;
 use attic_store::cache_name::CacheName;
 use tokio::task::spawn_blocking;
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 use attic_node_core::api::CacheView;
 use attic_node_core::api::inspect::Problem;
 use attic_node_core::api::inspect::Severity::{Error, Warning};
-use attic_node_core::nix_conf::{assignments, system_conf_dir};
+use attic_node_core::config::nix_conf::{assignments, system_conf_dir};
 
 use crate::doctor::overrides;
 use crate::machine::conf::SystemConfKind;

@@ -12,7 +12,7 @@ use attic_node_core::api::command_hints::ShellContext;
 use attic_node_core::api::diagnosis::ServedPath;
 use attic_node_core::api::inspect::Problem;
 use attic_node_core::api::inspect::Severity::{Error, Notice, Warning};
-use attic_node_core::nix_conf::parse_key;
+use attic_node_core::config::nix_conf::parse_key;
 use attic_store::{PathInfo, Signature, StoreDir, StorePath, TrustedKeys};
 
 use crate::client::Client;

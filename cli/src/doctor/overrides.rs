@@ -1,7 +1,7 @@
 //! Finds nix.conf lines that replace Nix's list of substituters or keys, and so cancel an earlier line for a cache.
 //! `attic use` and `cachix use` leave such lines in a user's nix.conf.
 
-use attic_node_core::nix_conf::{SettingAssignment, assignments};
+use attic_node_core::config::nix_conf::{SettingAssignment, assignments};
 
 use crate::nix_conf::{Substituter, is_same_cache};
 

@@ -18,8 +18,8 @@ use attic_node_core::api::own_builds::OnlyHereReason;
 use attic_node_core::api::path_filter::{PathAvailability, UpstreamKeys};
 use attic_node_core::api::sharing::ShareState;
 use attic_node_core::api::{CacheView, ErrorKind};
-use attic_node_core::nix_store::derivation::allows_substitutes;
-use attic_node_core::nix_store::push_policy::attributes::NoPackageReason;
+use attic_node_core::auto_push::policy::attributes::NoPackageReason;
+use attic_store::derivation::allows_substitutes;
 use attic_store::narinfo::NarInfo;
 use attic_store::{PathInfo, StoreDir, StorePath};
 

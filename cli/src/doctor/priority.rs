@@ -4,7 +4,7 @@
 use attic_node_core::api::inspect::Severity::Warning;
 use attic_node_core::api::inspect::{NodeSummary, Problem};
 use attic_node_core::config;
-use attic_node_core::nix_conf::assignments;
+use attic_node_core::config::nix_conf::assignments;
 use attic_node_core::sys::redact::redact_url;
 use reqwest::Url;
 

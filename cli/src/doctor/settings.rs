@@ -2,7 +2,7 @@
 
 use attic_node_core::api::inspect::Problem;
 use attic_node_core::api::inspect::Severity::Warning;
-use attic_node_core::nix_conf::assignments;
+use attic_node_core::config::nix_conf::assignments;
 
 use crate::machine::caches::NodeCaches;
 use crate::machine::conf::{ConfScope, FOLLOWED_FILE};

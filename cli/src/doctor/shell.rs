@@ -4,13 +4,11 @@
 
 use std::collections::BTreeSet;
 
-use attic_node_core::nix_store::derivation::{allows_substitutes, inputs, is_shell};
-use attic_node_core::nix_store::push_policy::attributes::{
-    NoPackageReason, PathAttributes, PathKind,
-};
-use attic_node_core::nix_store::push_policy::kind::PathClassifier;
-use attic_node_core::nix_store::reader::{NixStoreReader, ValidPath};
+use attic_node_core::auto_push::policy::attributes::{NoPackageReason, PathAttributes, PathKind};
+use attic_node_core::auto_push::policy::kind::PathClassifier;
 use attic_store::StorePath;
+use attic_store::derivation::{allows_substitutes, inputs, is_shell};
+use attic_store::nix_store_reader::{NixStoreReader, ValidPath};
 
 use crate::nix::{LocalStore, NixError, QueryExtent};
 

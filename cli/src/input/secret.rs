@@ -8,7 +8,7 @@ use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use attic_node_core::pasted;
+use attic_node_core::config::pasted_secrets;
 use rustix::fs::{FileType, fstat};
 use rustix::io::{FdFlags, fcntl_setfd, ioctl_fionbio};
 
@@ -17,7 +17,7 @@ use crate::ui::Ui;
 /// Returns `given` itself, the text of the file or pipe that it names, or standard input for `-`.
 pub(crate) fn read(given: &str) -> io::Result<String> {
     if is_file_or_stdin(given) {
-        return pasted::read(Path::new(given));
+        return pasted_secrets::read(Path::new(given));
     }
     Ok(given.to_owned())
 }

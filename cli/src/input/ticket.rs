@@ -1,7 +1,7 @@
 //! Reads a ticket, the password for joining a cluster, from a command's arguments, a file or standard input.
 
 use attic_node_core::api::ticket_cluster;
-use attic_node_core::pasted;
+use attic_node_core::config::pasted_secrets;
 
 use crate::exit::{CliError, Result};
 use crate::input::secret;
@@ -11,12 +11,12 @@ use crate::ui::Ui;
 pub(crate) fn read(given: &str) -> Result<String> {
     let text = secret::read(given).map_err(CliError::file("read ticket", given))?;
     let several = |count| CliError::Ticket(format!("{count} tickets, expected one"));
-    pasted::ticket(&text).map_err(several)
+    pasted_secrets::ticket(&text).map_err(several)
 }
 
 /// If these `arguments` contain a valid ticket, restarts the program without it on the command line: [`secret::hide`].
 pub(crate) fn hide(ui: &Ui, arguments: &[String]) {
-    if let Ok(ticket) = pasted::ticket(&arguments.join(" "))
+    if let Ok(ticket) = pasted_secrets::ticket(&arguments.join(" "))
         && ticket_cluster(&ticket).is_ok()
     {
         secret::hide(ui, "ticket", &ticket, arguments);

@@ -1,7 +1,7 @@
 //! Adds the service's account to Nix's `allowed-users`, if the Nix daemon admits only some users.
 //! The line is in a marked block at the end of nix.conf, so that no other line of that file replaces the list.
 
-use attic_node_core::nix_conf::assignments;
+use attic_node_core::config::nix_conf::assignments;
 
 use crate::exit::{CliError, Result};
 use crate::machine::changes::output_of;

@@ -7,7 +7,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 use std::{env, fs, io};
 
-use attic_node_core::nix_conf::assignments;
+use attic_node_core::config::nix_conf::assignments;
 use rustix::fs::{Access, access};
 
 use crate::exit::{CliError, Result};

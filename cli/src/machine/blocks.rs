@@ -3,7 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
-use attic_node_core::nix_conf::syntax::lines;
+use attic_node_core::config::nix_conf::syntax::lines;
 
 use crate::machine::offline;
 use crate::nix_conf::{KEYS_SETTING, NixConf, SettingsBlockKind, Substituter, URLS_SETTING};

@@ -4,7 +4,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use attic_node_core::nix_conf::assignments;
+use attic_node_core::config::nix_conf::assignments;
 
 use crate::exit::{CliError, Result};
 use crate::machine::hook::{HookKindConstants, HookState};

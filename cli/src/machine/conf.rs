@@ -4,8 +4,8 @@ use std::env;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use attic_node_core::nix_conf::syntax::{NixConfLine, lines};
-use attic_node_core::nix_conf::system_conf_dir;
+use attic_node_core::config::nix_conf::syntax::{NixConfLine, lines};
+use attic_node_core::config::nix_conf::system_conf_dir;
 use rustix::process::geteuid;
 
 use crate::machine::daemon;

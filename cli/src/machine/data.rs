@@ -7,7 +7,7 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use attic_node_core::data_dir::DataDir;
+use attic_node_core::config::data_dir::DataDir;
 use attic_node_core::sys::service_manager::is_launchd;
 use rustix::fs::{Access, access};
 use rustix::process::geteuid;

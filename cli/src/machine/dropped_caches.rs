@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::fs;
 
-use attic_node_core::data_dir::DataDir;
+use attic_node_core::config::data_dir::DataDir;
 use attic_store::CacheName;
 
 use crate::files;

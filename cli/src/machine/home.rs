@@ -7,8 +7,8 @@
 use std::env;
 use std::path::{Path, PathBuf};
 
+use attic_node_core::config::nix_conf::user_files;
 use attic_node_core::config::{ConfigSources, XdgBaseDir};
-use attic_node_core::nix_conf::user_files;
 
 use crate::files::{is_foreign_to_root, root_home};
 use crate::machine::service::{home_of, is_set_up};

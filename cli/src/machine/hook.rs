@@ -9,8 +9,8 @@ use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use attic_node_core::nix_conf::assignments;
-use attic_node_core::nix_conf::installed::{JOB_HOOK, hook_fills_queue};
+use attic_node_core::config::nix_conf::assignments;
+use attic_node_core::config::nix_conf::installed::{JOB_HOOK, hook_fills_queue};
 
 use crate::files;
 use crate::machine::service;

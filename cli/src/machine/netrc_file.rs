@@ -4,8 +4,8 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use attic_node_core::nix_conf::syntax::is_value;
-use attic_node_core::nix_conf::system_conf_dir;
+use attic_node_core::config::nix_conf::syntax::is_value;
+use attic_node_core::config::nix_conf::system_conf_dir;
 use serde_json::{Value, json};
 
 use crate::files;

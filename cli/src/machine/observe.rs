@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use attic_node_core::nix_conf::installed::RECORD;
-use attic_node_core::nix_conf::syntax::lines;
-use attic_node_core::nix_store::push_policy::packages_only;
+use attic_node_core::auto_push::policy::packages_only;
+use attic_node_core::config::nix_conf::installed::RECORD;
+use attic_node_core::config::nix_conf::syntax::lines;
 
 use crate::exit::{CliError, Result};
 use crate::files;

@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 
 use attic_node_core::api::advice::add_to_module;
 use attic_node_core::config;
-use attic_node_core::data_dir::DataDir;
-use attic_node_core::nix_conf::syntax::lines;
-use attic_node_core::nix_conf::system_conf_dir;
+use attic_node_core::config::data_dir::DataDir;
+use attic_node_core::config::nix_conf::syntax::lines;
+use attic_node_core::config::nix_conf::system_conf_dir;
 use attic_node_core::sys::service_manager::is_launchd;
 use attic_node_core::sys::text::decode;
 use attic_store::CacheName;

@@ -4,7 +4,7 @@
 use std::fmt::{self, Display, Formatter};
 use std::path::PathBuf;
 
-use attic_node_core::nix_conf::syntax::lines;
+use attic_node_core::config::nix_conf::syntax::lines;
 
 use crate::nix_conf::MARKER;
 

@@ -4,8 +4,8 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use attic_node_core::nix_conf::system_conf_dir;
-use attic_node_core::nix_store::push_policy::packages_only;
+use attic_node_core::auto_push::policy::packages_only;
+use attic_node_core::config::nix_conf::system_conf_dir;
 use attic_store::CacheName;
 
 use crate::machine::changes::output_of;

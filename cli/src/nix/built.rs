@@ -8,9 +8,9 @@ use std::fs;
 use std::thread::sleep;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use attic_node_core::nix_store::derivation::outputs;
 use attic_node_core::sys::sqlite;
 use attic_store::StorePath;
+use attic_store::derivation::outputs;
 use rusqlite::{Connection, Params};
 use serde::{Deserialize, Serialize};
 

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use attic_node_core::nix_store::database::{read_closure, read_referrers};
-use attic_node_core::nix_store::reader::ValidPath;
 use attic_node_core::sys::sqlite;
+use attic_store::nix_store_reader::ValidPath;
 use attic_store::{NarHash, StorePath};
 
 use super::program::nix_command;

@@ -5,8 +5,8 @@ use std::fs;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use attic_node_core::nix_store::derivation::{inputs, named_outputs};
 use attic_store::StorePath;
+use attic_store::derivation::{inputs, named_outputs};
 use serde_json::Value;
 
 use crate::nix::program::{nix, nix_command};

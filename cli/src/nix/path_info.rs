@@ -12,9 +12,9 @@
 
 use std::collections::BTreeMap;
 
-use attic_node_core::nix_store::reader::PathRegistration;
 use attic_store::hash::HashError;
 use attic_store::narinfo::{ContentAddress, PathInfo};
+use attic_store::nix_store_reader::PathRegistration;
 use attic_store::store_path::{StoreDir, StorePath, StorePathError};
 use serde_json::{Map, Value};
 use thiserror::Error;

@@ -3,7 +3,7 @@
 //! Another setting may override it, and the daemon accepts most settings only from trusted users. Both cases are
 //! detected by running Nix.
 
-use attic_node_core::nix_conf::{assignments, parse_key};
+use attic_node_core::config::nix_conf::{assignments, parse_key};
 
 use crate::nix::program::{NixRunError, QUERY_TIMEOUT, nix, output_within};
 use crate::nix_conf::{Substituter, is_same_cache};

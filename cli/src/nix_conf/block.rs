@@ -1,6 +1,6 @@
 //! Parses and writes one block of nix.conf between our two marker comments, and tells our lines from a person's.
 
-use attic_node_core::nix_conf::syntax::{NixConfLine, lines};
+use attic_node_core::config::nix_conf::syntax::{NixConfLine, lines};
 
 use super::substituter::{KEYS_SETTING, Substituter, URLS_SETTING, cache_name, key_name};
 

@@ -1,6 +1,6 @@
 //! The URL and public keys by which Nix's settings name a binary cache, and the comparison of such URLs.
 
-use attic_node_core::nix_conf::syntax::is_word;
+use attic_node_core::config::nix_conf::syntax::is_word;
 use reqwest::Url;
 
 /// The settings Nix needs to use a cache.

@@ -5,8 +5,8 @@ use std::mem;
 use std::path::Path;
 
 use attic_node_core::api::{PrivatePathsQuery, PrivatePathsReply, PrivatePathsReport};
-use attic_node_core::nix_conf::{private_keys, trusted_keys};
-use attic_node_core::nix_store::push_policy::attributes::PathPrivacy;
+use attic_node_core::auto_push::policy::attributes::PathPrivacy;
+use attic_node_core::config::nix_conf::{private_keys, trusted_keys};
 use attic_store::{CacheName, PathInfo, StoreDir, StorePathHash, TrustedKeys};
 
 use crate::client::{Client, ClientError};

@@ -9,7 +9,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use attic_node_core::api::{PLAN_PATHS_MAX, PlanPath, PlanRequest, PushPlanReply, SessionGrant};
-use attic_node_core::nix_conf::private_keys;
+use attic_node_core::config::nix_conf::private_keys;
 use attic_store::hash::ChunkId;
 use attic_store::store_path::StorePathHash;
 use data_encoding::HEXLOWER;

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use attic_node_core::api::{PLAN_PATHS_MAX, UsedPathsRequest};
-use attic_node_core::nix_store::push_policy::inputs::InputGraph;
+use attic_node_core::auto_push::policy::inputs::InputGraph;
 use attic_store::{CacheName, StorePath, StorePathHash};
 use tokio::task::spawn_blocking;
 

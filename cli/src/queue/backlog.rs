@@ -7,9 +7,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use attic_node_core::push_queue::DirectInputs;
-pub(crate) use attic_node_core::push_queue::QueueEntry;
-use attic_node_core::push_queue::hold_back::HoldBackStatus;
+use attic_node_core::auto_push::queue::DirectInputs;
+pub(crate) use attic_node_core::auto_push::queue::QueueEntry;
+use attic_node_core::auto_push::queue::hold_back::HoldBackStatus;
 use attic_store::Backoff;
 use attic_store::store_path::StorePath;
 

@@ -5,7 +5,7 @@ use std::fs::{self, File};
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
-use attic_node_core::push_queue::roots;
+use attic_node_core::auto_push::queue::roots;
 use attic_node_core::sys::clock::unix_now;
 use attic_store::StorePath;
 
@@ -67,7 +67,7 @@ const UNATTENDED_ROOTS_MAX: usize = 64;
 
 #[cfg(test)]
 mod tests {
-    use attic_node_core::push_queue::hold_back::{HoldBackCause, HoldBackStatus};
+    use attic_node_core::auto_push::queue::hold_back::{HoldBackCause, HoldBackStatus};
 
     use super::*;
     use crate::fixtures::path;

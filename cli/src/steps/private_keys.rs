@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::fs;
 
-use attic_node_core::nix_conf::{parse_key, private_keys, system_conf_dir};
+use attic_node_core::config::nix_conf::{parse_key, private_keys, system_conf_dir};
 use attic_node_core::sys::netrc::credentials;
 use attic_store::{CacheName, PublicKey};
 use reqwest::Url;

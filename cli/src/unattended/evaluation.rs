@@ -10,13 +10,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use attic_node_core::api::PushPlanReply;
 use attic_node_core::api::path_filter::PathExclusion;
-use attic_node_core::nix_store::push_policy::attributes::{NoPackageReason, PathKind};
-use attic_node_core::nix_store::push_policy::gather::AttributeGatherer;
-use attic_node_core::nix_store::push_policy::inputs::GatheredPath;
-use attic_node_core::nix_store::push_policy::rules::{
+use attic_node_core::auto_push::policy::attributes::{NoPackageReason, PathKind};
+use attic_node_core::auto_push::policy::gather::AttributeGatherer;
+use attic_node_core::auto_push::policy::inputs::GatheredPath;
+use attic_node_core::auto_push::policy::rules::{
     OmissionReason, PushAction, PushDecision, reachable_from,
 };
-use attic_node_core::push_queue::hold_back::{HoldBackCause, HoldBackStatus};
+use attic_node_core::auto_push::queue::hold_back::{HoldBackCause, HoldBackStatus};
 use attic_store::{CacheName, StoreDir, StorePath};
 
 use crate::path_filter::{explain, explain_no_package};

@@ -1,6 +1,6 @@
 //! Decides which paths an automatic push may send, out of a *batch* of builds from the push queue and their closure.
 //!
-//! The [`push_policy`](attic_node_core::nix_store::push_policy) *holds back* a build that needs, or was built with, a
+//! The [`push_policy`](attic_node_core::auto_push::policy) *holds back* a build that needs, or was built with, a
 //! path from a private cache or a *quarantined* one (removed as bad). This module gets those facts from the node (the
 //! cache server), through dry runs of a push. It works in *rounds*: first the closure, then the build inputs of each
 //! path that neither this nor a public cache has yet. An `AttributeGatherer` picks each round's paths, and decides.
@@ -10,10 +10,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use attic_node_core::api::path_filter::UpstreamKeys;
 use attic_node_core::api::quarantine::Quarantine;
 use attic_node_core::api::{PlanPath, PlanRequest, PushPlanReply};
-use attic_node_core::nix_store::push_policy::attributes::{PathPrivacy, PushOptions, PushTrigger};
-use attic_node_core::nix_store::push_policy::gather::{AttributeGatherer, PathCacheStatus};
-use attic_node_core::nix_store::push_policy::inputs::{GatheredPath, InputGraph};
-use attic_node_core::push_queue::reservations::ExecReservations;
+use attic_node_core::auto_push::policy::attributes::{PathPrivacy, PushOptions, PushTrigger};
+use attic_node_core::auto_push::policy::gather::{AttributeGatherer, PathCacheStatus};
+use attic_node_core::auto_push::policy::inputs::{GatheredPath, InputGraph};
+use attic_node_core::auto_push::queue::reservations::ExecReservations;
 use attic_store::CacheName;
 use tokio::task::spawn_blocking;
 

@@ -16,7 +16,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use attic_node_core::nix_store::push_policy::attributes::PushTrigger;
+use attic_node_core::auto_push::policy::attributes::PushTrigger;
 use attic_store::CacheName;
 use serde::{Deserialize, Serialize};
 

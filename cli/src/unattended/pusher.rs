@@ -10,10 +10,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_node_core::nix_store::push_policy::attributes::{PathKind, PushTrigger};
-use attic_node_core::nix_store::push_policy::rules::{OmissionReason, PushAction};
-use attic_node_core::push_queue::DirectInputs;
-use attic_node_core::push_queue::hold_back::HoldBackStatus;
+use attic_node_core::auto_push::policy::attributes::{PathKind, PushTrigger};
+use attic_node_core::auto_push::policy::rules::{OmissionReason, PushAction};
+use attic_node_core::auto_push::queue::DirectInputs;
+use attic_node_core::auto_push::queue::hold_back::HoldBackStatus;
 use attic_store::{CacheName, PathInfo, StorePath};
 use tokio::task::spawn_blocking;
 

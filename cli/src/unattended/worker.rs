@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use attic_node_core::push_queue::dropped::DropCause;
+use attic_node_core::auto_push::queue::dropped::DropCause;
 use attic_store::store_path::StorePath;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;

@@ -168,6 +168,20 @@ impl OnlyHereReason {
     }
 }
 
+/// The numbers of builds that were dropped in the last seven days.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct DroppedCounts {
+    /// Nix's collector had deleted them.
+    pub collected: u64,
+    /// Their pushes had failed for a week.
+    pub too_old: u64,
+    /// The queue or its disk was full.
+    pub queue_full: u64,
+    /// They were reserved by `attic-node exec` for a private cache, and no such cache has got them.
+    pub reserved: u64,
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -4,9 +4,9 @@ use attic_store::CacheName;
 use serde::{Deserialize, Serialize};
 
 use crate::api::cluster::ClusterStatus;
+use crate::api::own_builds::DroppedCounts;
 use crate::api::usage::StoreUsage;
 use crate::api::{bucket, builds, health, inspect, own_builds, sharing};
-use crate::push_queue::dropped::DroppedCounts;
 
 /// Status of a running node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -30,22 +30,22 @@ impl SharedBucket {
 
 /// A byte range of one pack that a single request reads, and the items in it.
 #[derive(Clone)]
-pub(super) struct MergedRangeRead<T> {
-    pub(super) pack: PackId,
-    pub(super) range: Range<u64>,
-    pub(super) items: Vec<(T, BucketLocation)>,
+pub(crate) struct MergedRangeRead<T> {
+    pub(crate) pack: PackId,
+    pub(crate) range: Range<u64>,
+    pub(crate) items: Vec<(T, BucketLocation)>,
 }
 
 impl<T> MergedRangeRead<T> {
     /// Returns the bytes of one item, given the bytes of the run's entire range.
-    pub(super) fn slice_item(&self, bytes: &Bytes, location: &BucketLocation) -> Bytes {
+    pub(crate) fn slice_item(&self, bytes: &Bytes, location: &BucketLocation) -> Bytes {
         let start = (u64::from(location.offset) - self.range.start) as usize;
         bytes.slice(start..start + location.len as usize)
     }
 }
 
 /// Groups neighbouring items into runs, which are ordered by their first item.
-pub(super) fn group_into_runs<T>(items: Vec<(T, BucketLocation)>) -> Vec<MergedRangeRead<T>> {
+pub(crate) fn group_into_runs<T>(items: Vec<(T, BucketLocation)>) -> Vec<MergedRangeRead<T>> {
     let mut runs: Vec<MergedRangeRead<T>> = Vec::new();
     for (item, location) in items {
         let range = location.range();

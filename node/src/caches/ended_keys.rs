@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use attic_store::{CacheName, PublicKey};
 use parking_lot::{Mutex, RwLock};
 
-use crate::data_dir::DataDir;
+use crate::config::data_dir::DataDir;
 use crate::sys::file::{FileError, FileMode, read_list, replace_file};
 use crate::sys::log::chain;
 

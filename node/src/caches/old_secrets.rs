@@ -51,7 +51,7 @@ mod tests {
 
     use super::*;
     use crate::api::CachePatch;
-    use crate::data_dir::DataDir;
+    use crate::config::data_dir::DataDir;
 
     #[test]
     fn old_keys_sign_until_retired_across_restarts() {

@@ -23,7 +23,7 @@ use crate::caches::publish::Publisher;
 use crate::caches::{Cache, CachesByName};
 use crate::config::NixStoreConfig;
 use crate::config::keys::NIXOS_KEY;
-use crate::nix_conf::trusted_keys;
+use crate::config::nix_conf::trusted_keys;
 
 /// Creates the snapshots with which pushes, lookups and the shared Nix store check whether a path is private.
 pub(crate) struct PrivacyChecker {

@@ -21,7 +21,7 @@ use attic_store::{PublicKey, StorePathHash};
 use parking_lot::{Mutex, RwLock};
 
 use crate::caches::audience::PrivateCacheId;
-use crate::data_dir::DataDir;
+use crate::config::data_dir::DataDir;
 use crate::sys::file::{FileError, FileMode};
 
 /// The history of all private caches: complete in memory, and appended to the file `private-paths`.

@@ -79,7 +79,7 @@ mod tests {
 
     use super::*;
     use crate::api::CachePatch;
-    use crate::data_dir::DataDir;
+    use crate::config::data_dir::DataDir;
 
     #[test]
     fn damaged_settings_are_read_from_their_copy() {

@@ -45,7 +45,7 @@ use data_encoding::BASE64;
 use thiserror::Error;
 use zeroize::Zeroizing;
 
-use crate::data_dir::DataDir;
+use crate::config::data_dir::DataDir;
 use crate::sys::file::{
     FileError, FileMode, make_dir, read_file, read_list, read_secret, remove_file, replace_file,
 };

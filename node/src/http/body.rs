@@ -11,12 +11,12 @@ use futures::stream::{self, BoxStream};
 use http_body::{Body as HttpBody, Frame, SizeHint};
 use thiserror::Error;
 
-use crate::download::error::DownloadError;
+use crate::fetch::download::error::DownloadError;
+use crate::fetch::resolve::delivery::RemoteNarReader;
 use crate::http::connection::RequestGuard;
 use crate::http::state::HttpServer;
 use crate::http::stored_nar::StoredNarReader;
 use crate::metrics::Origin;
-use crate::resolve::delivery::RemoteNarReader;
 use crate::service::savings::TrackedFetch;
 use crate::sys::log::chain;
 

@@ -10,9 +10,9 @@ use axum::{Json, Router};
 
 use crate::api::bucket::{AwaitUploadReply, BucketCheckReport, BucketGcReply, BucketView};
 use crate::api::cluster::RestoreFromBucketReply;
-use crate::durable::check::no_bucket;
 use crate::http::request::{ApiResult, AppState};
 use crate::http::state::HttpServer;
+use crate::jobs::bucket::check::no_bucket;
 use crate::service::caches::maintenance::{collect_bucket, wait_for_bucket};
 use crate::service::members::adopt_bucket::adopt_bucket;
 use crate::service::members::recovery;

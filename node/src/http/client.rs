@@ -9,9 +9,9 @@ use hyper::http::request::Parts;
 use parking_lot::Mutex;
 
 use crate::caches::Cache;
-use crate::fetch_ahead::{PrefetchSession, Prefetcher, SessionKey};
+use crate::fetch::ahead::{PrefetchSession, Prefetcher, SessionKey};
+use crate::fetch::resolve::OwnNixStoreUse;
 use crate::http::host::is_loopback;
-use crate::resolve::OwnNixStoreUse;
 
 /// The client of one connection. Its requests carry it as an extension.
 pub(super) struct ConnectedClient {

@@ -8,7 +8,7 @@
 //! ([`MidResponseRepair`]). If no source has them, the connection is aborted without sending wrong bytes, and the NAR
 //! is a 404 until pushed again. So corruption costs at most a truncated 200 for the requests in flight.
 //!
-//! A NAR that is not stored comes from a *source* (a member, the S3 bucket or an upstream): see [`crate::resolve`].
+//! A NAR that is not stored comes from a *source* (a member, the S3 bucket or an upstream): see [`crate::fetch::resolve`].
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -27,7 +27,9 @@ use crate::api::diagnosis::MissReason;
 use crate::api::failure::Failure;
 use crate::caches::Cache;
 use crate::caches::nar_file::{NarFileName, NarSuffix};
-use crate::download::spec::{DownloadSpec, NarEncoding};
+use crate::fetch::download::spec::{DownloadSpec, NarEncoding};
+use crate::fetch::resolve::nar::{NarSearch, ResolvedNar};
+use crate::fetch::resolve::{EarlyDownload, Miss, NarQuery};
 use crate::http::body::{Body, NarBodyReader};
 use crate::http::client::{NixRequest, own_path_policy};
 use crate::http::condition::{RangeSelection, select_range};
@@ -37,8 +39,6 @@ use crate::http::recompress::recompressed_response;
 use crate::http::state::HttpServer;
 use crate::http::stored_nar::{MidResponseRepair, StoredNarReader, read_stored};
 use crate::metrics::{Origin, Route};
-use crate::resolve::nar::{NarSearch, ResolvedNar};
-use crate::resolve::{EarlyDownload, Miss, NarQuery};
 use crate::service::savings::TrackedFetch;
 use crate::sys::clock::unix_now;
 use crate::sys::task::blocking;

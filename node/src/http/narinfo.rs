@@ -16,7 +16,9 @@ use crate::api::diagnosis::MissReason;
 use crate::caches::Cache;
 use crate::caches::nar_file::{NarFileName, NarSuffix};
 use crate::caches::narinfo_memory::NarinfoText;
-use crate::download::spec::DownloadSpec;
+use crate::fetch::download::spec::DownloadSpec;
+use crate::fetch::resolve::hold::{NARINFO_HOLD_MAX, RETRY_EVERY};
+use crate::fetch::resolve::{Miss, OwnNixStoreUse};
 use crate::http::body::Body;
 use crate::http::client::{NixRequest, own_path_policy, supports_zstd};
 use crate::http::error::not_found;
@@ -25,8 +27,6 @@ use crate::http::state::HttpServer;
 use crate::http::target::{CacheObject, RequestTarget};
 use crate::http::{SocketKind, check_request};
 use crate::metrics::{Origin, Route};
-use crate::resolve::hold::{NARINFO_HOLD_MAX, RETRY_EVERY};
-use crate::resolve::{Miss, OwnNixStoreUse};
 use crate::sys::clock::unix_now;
 
 /// Fast path for a cached narinfo of a public cache; `None` otherwise.

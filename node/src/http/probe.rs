@@ -13,7 +13,7 @@ use prometheus_client::metrics::counter::Counter;
 use crate::http::request::AppState;
 use crate::http::state::HttpServer;
 use crate::metrics::cluster::ClusterValues;
-use crate::prerequisites::unmet_prerequisites;
+use crate::service::prerequisites::unmet_prerequisites;
 use crate::service::state::probes::ProbeFreshness;
 use crate::service::status::key_trust::untrusted_keys;
 use crate::service::status::overview::status_with_stalls;
@@ -158,8 +158,8 @@ mod tests {
     use crate::auth::token_store::TokenStore;
     use crate::auth::{AdminToken, Authenticator};
     use crate::caches::CacheRegistry;
+    use crate::config::data_dir::DataDir;
     use crate::config::{Config, ConfigSources};
-    use crate::data_dir::DataDir;
     use crate::service::Services;
 
     #[tokio::test]

@@ -21,7 +21,7 @@ use crate::http::connection::{
     ConnectionActivity, ConnectionState, ConnectionTimeouts, TrackedStream,
 };
 use crate::http::{ConnectionService, ListenerHandler};
-use crate::local::LocalNode;
+use crate::local_node::LocalNode;
 use crate::sys::log::chain;
 use crate::sys::task::log_panic;
 

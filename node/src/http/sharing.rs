@@ -18,10 +18,10 @@ use crate::api::sharing::{
     PRIVATE_KEYS_MAX, PrivateBuildReservation, ShareChange, SharingStatus, UnofferedReference,
 };
 use crate::auth::Caller;
+use crate::auto_push::queue::reservations::ExecReservations;
 use crate::cluster::directory::events::ClusterEvent;
 use crate::http::request::{ApiResult, AppState};
 use crate::http::state::HttpServer;
-use crate::push_queue::reservations::ExecReservations;
 use crate::service::push::own_builds::find_kept_local;
 use crate::service::status::overview::redact_sharing;
 use crate::sys::task::blocking;

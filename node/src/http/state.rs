@@ -10,7 +10,7 @@ use crate::api::diagnosis::MissReason;
 use crate::caches::Cache;
 use crate::http::host::AllowedHosts;
 use crate::http::refused::FullDiskRefusals;
-use crate::local::LocalNode;
+use crate::local_node::LocalNode;
 use crate::metrics::{Origin, Route};
 use crate::service::Services;
 use crate::sys::task::blocking;

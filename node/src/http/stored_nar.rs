@@ -9,9 +9,9 @@ use bytes::Bytes;
 use futures::future::{self, BoxFuture};
 use tokio::sync::OwnedSemaphorePermit;
 
-use crate::download::spec::{DownloadPurpose, NarEncoding};
+use crate::fetch::download::spec::{DownloadPurpose, NarEncoding};
+use crate::fetch::resolve::NarQuery;
 use crate::http::state::HttpServer;
-use crate::resolve::NarQuery;
 use crate::service::Services;
 use crate::sys::task::blocking;
 

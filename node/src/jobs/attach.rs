@@ -19,9 +19,9 @@ use crate::cluster::paths::debug_links;
 use crate::cluster::replica::change_error::log_failure;
 use crate::cluster::replica::writer::{HasLogWriter, PendingCommit};
 use crate::jobs::state::JobContext;
-use crate::local::LocalNode;
-use crate::local::attachments::{LOGS, REALISATIONS, realised_path};
-use crate::local::rows::for_each_row;
+use crate::local_node::LocalNode;
+use crate::local_node::attachments::{LOGS, REALISATIONS, realised_path};
+use crate::local_node::rows::for_each_row;
 use crate::sys::task::blocking;
 use crate::sys::worker::{CpuShare, Worker};
 

@@ -6,9 +6,9 @@ use crate::bucket::SharedBucket;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::slot::ClusterSlot;
 use crate::cluster::start::LogWritingComponents;
+use crate::fetch::source::cluster_path::ClusterPathFetcher;
 use crate::jobs::history::GcHistory;
-use crate::local::LocalNode;
-use crate::source::cluster_path::ClusterPathFetcher;
+use crate::local_node::LocalNode;
 
 /// The context of the jobs that run for the node's entire life. `cluster` is set only while the node is a member, so a
 /// job reads it anew in each step.

@@ -4,7 +4,7 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::local::LocalNode;
+use crate::local_node::LocalNode;
 use crate::sys::clock::unix_now;
 use crate::sys::log::chain;
 use crate::sys::task::blocking;

@@ -13,11 +13,11 @@ use rusqlite::Connection;
 use crate::nix_store::daemon::NixDaemon;
 use crate::nix_store::database;
 use crate::nix_store::entry::{CatalogEntry, FullCatalogEntry, closure, parse_store_path};
-use crate::nix_store::reader::{NixStoreReader, ValidPath};
 use crate::nix_store::session::OnDemandDaemon;
 use crate::sys::log::chain;
 use crate::sys::sqlite;
 use crate::sys::stamp::FileStamp;
+use attic_store::nix_store_reader::{NixStoreReader, ValidPath};
 
 pub(super) struct ValidPathCatalog {
     root: PathBuf,

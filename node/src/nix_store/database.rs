@@ -8,9 +8,9 @@ use attic_store::{StorePath, StorePathHash};
 use rusqlite::{Connection, OptionalExtension, Result, Row};
 
 use crate::nix_store::entry::{CatalogEntry, FullCatalogEntry, closure};
-use crate::nix_store::reader::ValidPath;
 use crate::sys::sqlite;
 use crate::sys::stamp::FileStamp;
+use attic_store::nix_store_reader::ValidPath;
 
 /// The valid paths among these and all that they refer to. Returns `None` if the file cannot be read, or has columns
 /// that this code does not know. The caller should then run Nix instead. Blocks on the disk.

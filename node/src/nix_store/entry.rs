@@ -5,7 +5,7 @@ use std::{io, mem};
 
 use attic_store::{PathInfo, StoreDir, StorePath, StorePathHash};
 
-use crate::nix_store::reader::{PathRegistration, ValidPath};
+use attic_store::nix_store_reader::{PathRegistration, ValidPath};
 
 /// The fields that decide whether a path is offered to other members. A scan of the entire store reads only these.
 #[derive(Clone, Debug, Default)]

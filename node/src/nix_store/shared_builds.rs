@@ -10,18 +10,18 @@ use attic_p2p::ids::CacheId;
 use attic_store::StorePathHash;
 use parking_lot::Mutex;
 
+use crate::auto_push::policy::local_builds::{
+    BuildEvaluator, DeliveryRoute, evaluate_kind, queue_target,
+};
+use crate::auto_push::policy::packages_only;
+use crate::auto_push::policy::rules::{OmissionReason, PushAction};
 use crate::caches::Cache;
 use crate::caches::privacy::{PrivacySnapshot, PrivacyVersion};
 use crate::config::Config;
-use crate::data_dir::DataDir;
+use crate::config::data_dir::DataDir;
 use crate::nix_store::catalog::ValidPathCatalog;
 use crate::nix_store::entry::FullCatalogEntry;
-use crate::nix_store::push_policy::local_builds::{
-    BuildEvaluator, DeliveryRoute, evaluate_kind, queue_target,
-};
-use crate::nix_store::push_policy::packages_only;
-use crate::nix_store::push_policy::rules::{OmissionReason, PushAction};
-use crate::nix_store::reader::NixStoreReader;
+use attic_store::nix_store_reader::NixStoreReader;
 
 pub(super) struct SharedBuildFilter {
     pub(super) queue: PathBuf,

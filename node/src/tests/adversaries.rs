@@ -13,7 +13,7 @@ use futures::future::BoxFuture;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use crate::exchange::stream::greeting;
+use crate::cluster::exchange::stream::greeting;
 use crate::tests::world::CLUSTER;
 
 /// One bit of every frame is wrong.

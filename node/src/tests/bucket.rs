@@ -25,15 +25,15 @@ use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
+use crate::caches::announced_nar::AnnouncedNar;
 use crate::cluster::paths::retention::pins::{PinError, members_needing_pin};
-use crate::download::error::DownloadError;
-use crate::download::spec::DownloadPurpose;
-use crate::exchange::announced::AnnouncedNar;
+use crate::fetch::download::error::DownloadError;
+use crate::fetch::download::spec::DownloadPurpose;
+use crate::fetch::resolve::OwnNixStoreUse;
+use crate::fetch::source::RemotePath;
 use crate::metrics::Origin;
-use crate::resolve::OwnNixStoreUse;
 use crate::service::cluster::Cluster;
 use crate::service::members::reactor::apply_changes;
-use crate::source::RemotePath;
 use crate::tests::member::TestMember;
 use crate::tests::world::{TestFetcher, noise, until, wait_for_sources};
 

@@ -7,8 +7,8 @@ use attic_p2p::wire::{CREDIT_WINDOW, ChunkRange, RequestPriority};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
+use crate::cluster::exchange::link::{DataRequest, ReplyData};
 use crate::cluster::network::request::JoinSpeedTestQueue;
-use crate::exchange::link::{DataRequest, ReplyData};
 use crate::tests::member::{TestMember, founder_reader_outsider};
 use crate::tests::world::{ServingMode, noise};
 use crate::tests::{adversaries, client_and_holders};
@@ -85,9 +85,9 @@ mod long {
     use tokio::time::Instant;
 
     use super::*;
-    use crate::download::error::DownloadError;
-    use crate::download::reader::DownloadReader;
-    use crate::download::spec::NarEncoding;
+    use crate::fetch::download::error::DownloadError;
+    use crate::fetch::download::reader::DownloadReader;
+    use crate::fetch::download::spec::NarEncoding;
 
     /// As on a line that drops large packets. Nix 2.8 builds after a 404, and fails after a 200.
     #[tokio::test(flavor = "multi_thread")]

@@ -9,9 +9,9 @@ use hyper::Method;
 use serde_json::json;
 
 use crate::api::PushPlanReply;
+use crate::caches::announced_nar::AnnouncedNar;
 use crate::cluster::replica::writer::HasLogWriter;
-use crate::download::spec::DownloadPurpose;
-use crate::exchange::announced::AnnouncedNar;
+use crate::fetch::download::spec::DownloadPurpose;
 use crate::jobs::copies::pulled::evict_pulled;
 use crate::metrics::Origin;
 use crate::tests::member::TestMember;

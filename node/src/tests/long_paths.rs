@@ -7,10 +7,10 @@ use attic_store::{PathInfo, StorePath, StorePathHash};
 use serde_json::json;
 
 use crate::caches::Cache;
+use crate::caches::announced_nar::AnnouncedNar;
 use crate::caches::publish::PathArrival;
 use crate::cluster::network::query::{PeerQuery, PeerReply};
 use crate::cluster::network::request::{LookUpPaths, PeerRequest};
-use crate::exchange::announced::AnnouncedNar;
 use crate::service::Services;
 use crate::tests::bucket::{TestKeeper, fetch};
 use crate::tests::member::TestMember;

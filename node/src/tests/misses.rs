@@ -4,7 +4,7 @@ use attic_store::StorePathHash;
 use serde_json::json;
 
 use crate::api::diagnosis::MissReason;
-use crate::resolve::{Miss, OwnNixStoreUse};
+use crate::fetch::resolve::{Miss, OwnNixStoreUse};
 use crate::tests::member::TestMember;
 use crate::tests::world::{noise, numbered_hash, until};
 

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use crate::api::{CachePatch, JoinReply};
 use crate::caches::CacheRegistry;
-use crate::data_dir::DataDir;
+use crate::config::data_dir::DataDir;
 use crate::tests::member::TestMember;
 use crate::tests::world::{noise, until};
 

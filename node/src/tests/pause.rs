@@ -2,7 +2,7 @@
 
 use serde_json::json;
 
-use crate::download::spec::DownloadPurpose;
+use crate::fetch::download::spec::DownloadPurpose;
 use crate::tests::member::TestMember;
 use crate::tests::world::{TestFetcher, noise, until};
 

@@ -5,8 +5,8 @@ use attic_store::StorePathHash;
 use serde_json::json;
 use tokio::task::spawn_blocking;
 
+use crate::caches::announced_nar::AnnouncedNar;
 use crate::cluster::network::query::{PeerQuery, PeerReply};
-use crate::exchange::announced::AnnouncedNar;
 use crate::tests::member::founder_reader_outsider;
 use crate::tests::world::{generous_deadline, noise, until};
 

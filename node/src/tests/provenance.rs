@@ -9,9 +9,9 @@ use hyper::StatusCode;
 use serde_json::json;
 use tokio::task::spawn_blocking;
 
+use crate::caches::announced_nar::AnnouncedNar;
 use crate::cluster::directory::provenance::{PeerAccessControl, PeerChunkAccess};
 use crate::cluster::network::query::{PeerQuery, PeerReply};
-use crate::exchange::announced::AnnouncedNar;
 use crate::metrics::Origin;
 use crate::tests::member::{TestMember, with_writing_outsider};
 use crate::tests::world::{noise, path_info, until};

@@ -4,7 +4,7 @@ use attic_store::StorePathHash;
 use serde_json::json;
 
 use crate::api::PushPlanReply;
-use crate::exchange::announced::AnnouncedNar;
+use crate::caches::announced_nar::AnnouncedNar;
 use crate::tests::lifetimes::pair;
 use crate::tests::member::TestMember;
 use crate::tests::world::{noise, until};

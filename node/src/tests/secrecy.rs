@@ -20,6 +20,7 @@ use serde_json::{Value, json};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpStream, UnixStream};
 
+use crate::caches::announced_nar::AnnouncedNar;
 use crate::caches::nar_file::NarFileName;
 use crate::cluster::network::nix_store_query::NixStoreQuery;
 use crate::cluster::network::path_version::PathVersion;
@@ -27,7 +28,6 @@ use crate::cluster::network::query::{
     BucketServeRequest, KeepAttachmentsRequest, KeepPathsRequest, NarPartRequest, PeerQuery,
     PeerReply, PushedByQuery, SecretText, SignRequest,
 };
-use crate::exchange::announced::AnnouncedNar;
 use crate::http::state::HttpServer;
 use crate::http::{ListenerHandler, SocketKind};
 use crate::nix_store::checks::CheckLevel;

@@ -7,7 +7,7 @@ use futures::future::{join, join_all};
 use tokio::time::interval;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::exchange::BanCause;
+use crate::cluster::exchange::BanCause;
 use crate::tests::world::{ServingMode, TestPeer, noise, until};
 use crate::tests::{adversaries, client_and_holders};
 

@@ -7,9 +7,9 @@ use http_body_util::BodyExt;
 use serde_json::json;
 
 use crate::auth::Caller;
+use crate::caches::announced_nar::AnnouncedNar;
 use crate::caches::publish::PathArrival;
 use crate::caches::samples::nar_of_file;
-use crate::exchange::announced::AnnouncedNar;
 use crate::metrics::Origin;
 use crate::tests::frames::store_odd_frame;
 use crate::tests::lifetimes::pair;

@@ -3,8 +3,8 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
+use attic_node_core::node::offline::OfflineStore;
 use attic_node_core::node::{Node, StartError};
-use attic_node_core::offline::OfflineStore;
 use attic_node_core::sys::file::FileError;
 use attic_node_core::testing::send_over;
 use bytes::Bytes;

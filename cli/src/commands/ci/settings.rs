@@ -6,7 +6,7 @@
 use std::os::unix::fs::MetadataExt;
 use std::{env, fs};
 
-use attic_node_core::data_dir::DataDir;
+use attic_node_core::config::data_dir::DataDir;
 use attic_store::CacheName;
 use rustix::process::geteuid;
 

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use attic_node_core::api::admins::{BackupText, ReplaceClusterRequest};
 use attic_node_core::api::cluster::RestoreFromBucketRequest;
-use attic_node_core::pasted;
+use attic_node_core::config::pasted_secrets;
 
 use crate::args::flags::{ConfirmArgs, JsonArgs};
 use crate::context::Context;
@@ -52,7 +52,7 @@ pub(super) async fn write(context: &Context, file: &Path) -> Result<()> {
 /// Reads a backup, and the request that would rebuild its cluster.
 pub(super) fn read(file: &Path) -> Result<(BackupText, RestoreFromBucketRequest)> {
     let backup = BackupText {
-        backup: pasted::read(file).map_err(CliError::file("read", file))?,
+        backup: pasted_secrets::read(file).map_err(CliError::file("read", file))?,
     };
     let request = backup.rebuild_request().ok_or_else(|| {
         let name = file.display();

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use attic_node_core::api::inspect::PathKeepReasons;
 use attic_node_core::api::{CopyShortageCause, GcRequest, InviteRequest, RemoveRequest, Role};
-use attic_node_core::data_dir::DataDir;
+use attic_node_core::config::data_dir::DataDir;
 use attic_store::{CacheName, StorePath};
 
 use super::process::{ChildGuard, own_program, poll_until};

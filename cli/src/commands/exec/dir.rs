@@ -10,7 +10,7 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use attic_node_core::nix_conf::syntax::is_value;
+use attic_node_core::config::nix_conf::syntax::is_value;
 use rustix::fs::{Access, access};
 use rustix::process::geteuid;
 

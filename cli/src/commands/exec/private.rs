@@ -7,7 +7,7 @@
 use std::mem;
 
 use attic_node_core::api::sharing::PrivateBuildReservation;
-use attic_node_core::push_queue::reservations::RENEW_EVERY;
+use attic_node_core::auto_push::queue::reservations::RENEW_EVERY;
 use attic_store::{CacheName, StorePath};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::oneshot;

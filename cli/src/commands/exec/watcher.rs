@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 use std::{env, mem};
 
-use attic_node_core::push_queue::reservations::ExecReservations;
+use attic_node_core::auto_push::queue::reservations::ExecReservations;
 use attic_store::StorePath;
 use tokio::net::UnixListener;
 use tokio::process::Command;

@@ -2,7 +2,7 @@
 //! caches that are added later (`follows`). They come before the first change, so Ctrl-C leaves nothing behind.
 
 use attic_node_core::api::sharing::OwnStoreStatus;
-use attic_node_core::data_dir::DataDir;
+use attic_node_core::config::data_dir::DataDir;
 use attic_node_core::nix_store::saved_sharing_status;
 
 use crate::args::setup::InstallArgs;

@@ -1,6 +1,6 @@
 //! `queue list`: prints the queued paths, and the builds that `--packages-only` has left out.
 
-use attic_node_core::push_queue::kept_local;
+use attic_node_core::auto_push::queue::kept_local;
 use attic_store::StorePath;
 use serde_json::json;
 

@@ -6,7 +6,7 @@ use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
-use attic_node_core::nix_conf::syntax::is_value;
+use attic_node_core::config::nix_conf::syntax::is_value;
 
 use crate::args::unattended::WriteHookScriptArgs;
 use crate::context::Context;

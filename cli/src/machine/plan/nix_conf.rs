@@ -5,7 +5,7 @@
 
 use std::path::{Path, PathBuf};
 
-use attic_node_core::nix_conf::installed::RECORD;
+use attic_node_core::config::nix_conf::installed::RECORD;
 
 use crate::machine::conf::ConfScope;
 use crate::machine::hook::{self, HookKindConstants, HookState};

@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use attic_node_core::nix_store::push_policy::packages_only;
+use attic_node_core::auto_push::policy::packages_only;
 
 use crate::machine::config_text::{self, COPIES, SIZE_CAP, with_setting};
 use crate::machine::hook::{self, HookKindConstants};

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
-use attic_node_core::nix_conf::syntax::lines;
+use attic_node_core::config::nix_conf::syntax::lines;
 use attic_store::CacheName;
 
 use crate::machine::build_hook::DROP_IN;

@@ -5,7 +5,7 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 
-use attic_node_core::push_queue::reservations::ExecReservations;
+use attic_node_core::auto_push::queue::reservations::ExecReservations;
 use rustix::process::geteuid;
 
 use crate::exit::{CliError, Result};

@@ -4,7 +4,7 @@
 use std::ffi::OsStr;
 use std::time::{Duration, Instant};
 
-use attic_node_core::data_dir::DataDir;
+use attic_node_core::config::data_dir::DataDir;
 use rustix::process::geteuid;
 use tokio::time::sleep;
 

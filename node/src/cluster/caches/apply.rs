@@ -20,7 +20,7 @@ use crate::cluster::membership::members::MembershipState;
 use crate::cluster::paths::planner::PathPlanner;
 use crate::cluster::replica::change_error::LogChangeError;
 use crate::cluster::replica::writer::{HasLogWriter, LogWriter};
-use crate::local::{LocalNode, retention_period};
+use crate::local_node::{LocalNode, retention_period};
 
 mod adopt;
 mod keys;

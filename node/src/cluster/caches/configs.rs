@@ -13,7 +13,7 @@ use crate::cluster::membership::members::MembershipState;
 use crate::cluster::paths::announce::PathAnnouncer;
 use crate::cluster::paths::retention::PathRetention;
 use crate::cluster::replica::writer::{HasLogWriter, LogWriter};
-use crate::local::LocalNode;
+use crate::local_node::LocalNode;
 
 mod changes;
 mod escrow;

@@ -30,12 +30,12 @@ use attic_store::{PathInfo, TrustedKeys};
 use parking_lot::Mutex;
 
 use crate::caches::Cache;
+use crate::caches::announced_nar::AnnouncedNar;
 use crate::cluster::directory::view::{DirectoryView, key_of};
-use crate::exchange::announced::AnnouncedNar;
-use crate::local::LocalNode;
+use crate::local_node::LocalNode;
 use crate::sys::expiring_map::{ExpiringMap, expiring_map};
 
-/// Decides which chunks a peer may download from this node. `provider/chunks.rs` consults it.
+/// Decides which chunks a peer may download from this node. `serve_peers/chunks.rs` consults it.
 pub(crate) trait PeerAccessControl: Send + Sync + 'static {
     /// This is called for every request, on a blocking thread.
     fn access(&self, peer: NodeId, object: &ChunkedNarId) -> PeerChunkAccess;

@@ -689,7 +689,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::data_dir::DataDir;
+    use crate::config::data_dir::DataDir;
 
     fn node(seed: u8) -> NodeId {
         Identity::from_seed([seed; 32]).node_id()

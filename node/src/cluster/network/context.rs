@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use crate::caches::audience::{Audience, PrivateCacheId, UnknownAudienceCause};
 use crate::cluster::directory::events::ClusterEvents;
 use crate::cluster::directory::view::{DirectoryView, PathKey};
-use crate::local::LocalNode;
+use crate::local_node::LocalNode;
 
 /// Bundles the network, the directory and the local node for the cluster's jobs, sources and request handlers. It is
 /// cheap to clone, and all clones share their state.

@@ -5,7 +5,7 @@ use std::io::ErrorKind;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 
 use crate::cluster::files::{ClusterFileError, ClusterFiles};
-use crate::local::LocalNode;
+use crate::local_node::LocalNode;
 
 /// Chooses the listen address of a node that is entering a cluster. Blocks on the disk.
 pub(crate) fn choose_listen_address(

@@ -23,9 +23,9 @@ use serde::{Deserialize, Serialize};
 use crate::auth::token::TokenText;
 use crate::bucket::damage::PACKS_MAX;
 use crate::caches::audience::PrivateCacheId;
+use crate::cluster::exchange::speed_test_queue::SpeedTestPosition;
 use crate::cluster::network::nix_store_query::{NixStoreQuery, NixStoreReply};
 use crate::cluster::network::path_version::PathVersion;
-use crate::exchange::speed_test_queue::SpeedTestPosition;
 
 /// A request from one member to another, as it is sent. Callers use the typed wrappers in `request.rs`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -12,6 +12,7 @@ use attic_store::{PackId, StorePathHash};
 use bytes::Bytes;
 
 use crate::api::health::HealthReport;
+use crate::cluster::exchange::speed_test_queue::SpeedTestPosition;
 use crate::cluster::network::nix_store_query::{NixStoreQuery, NixStoreReply};
 use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::network::query::{
@@ -19,7 +20,6 @@ use crate::cluster::network::query::{
     PeerAddresses, PeerQuery, PeerReply, PrivatePathsAndKeys, PushedByQuery, SecretText, SignReply,
     SignRequest,
 };
-use crate::exchange::speed_test_queue::SpeedTestPosition;
 
 /// A typed request, which converts itself to a [`PeerQuery`] and extracts its response from a [`PeerReply`].
 pub(crate) trait PeerRequest {

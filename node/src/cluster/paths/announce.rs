@@ -38,7 +38,7 @@ use crate::cluster::paths::outbox::{Outbox, OutboxEntries};
 use crate::cluster::paths::promises::PromiseLedger;
 use crate::cluster::replica::change_error::LogChangeError;
 use crate::cluster::replica::writer::{HasLogWriter, LogWriter};
-use crate::local::LocalNode;
+use crate::local_node::LocalNode;
 use crate::sys::log::chain;
 
 pub(crate) mod paged;

@@ -19,7 +19,7 @@ use crate::cluster::paths::promises::PromiseLedger;
 use crate::cluster::replica::change_error::LogChangeError;
 use crate::cluster::replica::writer::{HasLogWriter, LogWriter, PendingCommit};
 use crate::cluster::requests::blobs::BLOB_LEN_MAX;
-use crate::local::attachments::is_attachment;
+use crate::local_node::attachments::is_attachment;
 
 /// Compares this node's attachments with those in the directory, and announces them. The `PathPlanner`, which handles
 /// queued paths, and `jobs/copies/attachments.rs`, which does the transfers, call it. The methods block on the disk.

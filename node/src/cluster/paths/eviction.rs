@@ -13,7 +13,7 @@ use crate::cluster::directory::provenance::is_upstream;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::paths::announce::PathAnnouncer;
 use crate::cluster::paths::promises::PromiseLedger;
-use crate::local::LocalNode;
+use crate::local_node::LocalNode;
 
 /// The role that this node's copy of a path has in the cluster.
 #[derive(Clone, Copy, Debug)]

@@ -30,7 +30,7 @@ use crate::cluster::paths::promises::PromiseLedger;
 use crate::cluster::paths::retention::{PathRetention, RetentionReason};
 use crate::cluster::replica::change_error::LogChangeError;
 use crate::cluster::replica::writer::{HasLogWriter, LogWriter};
-use crate::local::rows::for_each_page;
+use crate::local_node::rows::for_each_page;
 use crate::sys::log::chain;
 
 /// Brings this node's stored paths into line with the cluster's directory. It is called when records change

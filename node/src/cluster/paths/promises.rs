@@ -36,7 +36,7 @@ use crate::cluster::paths::promises::shortage::ShortageStats;
 use crate::cluster::paths::queue::PathQueue;
 use crate::cluster::replica::change_error::log_failure;
 use crate::cluster::replica::writer::{CommitError, HasLogWriter, LogWriter, PendingCommit};
-use crate::local::rows::for_each_row;
+use crate::local_node::rows::for_each_row;
 use crate::sys::task::spawn;
 
 pub(crate) mod bucket_copies;

@@ -14,7 +14,7 @@ use tokio::sync::Notify;
 use crate::cluster::directory::view::{DirectoryView, PathKey};
 use crate::cluster::paths::announce::PathAnnouncer;
 use crate::cluster::replica::writer::{HasLogWriter, LogWriter};
-use crate::local::LocalNode;
+use crate::local_node::LocalNode;
 
 pub(crate) mod pins;
 pub(crate) mod uses;

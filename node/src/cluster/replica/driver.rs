@@ -24,10 +24,10 @@ use tokio::time::sleep_until;
 
 use crate::cluster::clock::ProtocolClock;
 use crate::cluster::directory::events::ClusterEvent;
+use crate::cluster::exchange::{BanCause, ChunkExchange};
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::query::{PeerQuery, PeerReply};
 use crate::cluster::network::request::SyncLogs;
-use crate::exchange::{BanCause, ChunkExchange};
 
 use crate::sys::log::chain;
 use crate::sys::task::{blocking, joined};

@@ -14,7 +14,7 @@ use crate::auth::token_store::TokenStore;
 use crate::cluster::directory::view::DirectoryView;
 use crate::cluster::membership::members::{MembershipState, now};
 use crate::cluster::replica::writer::{HasLogWriter, LogWriter, PendingCommit};
-use crate::local::LocalNode;
+use crate::local_node::LocalNode;
 use crate::sys::interfaces;
 
 /// Publishes this node's membership records, and skips those that the log has already.

@@ -1,6 +1,6 @@
 //! Finds a *delegate*: a member that reads a NAR from the S3 bucket for a node that cannot reach the bucket itself.
 //!
-//! The delegate then serves the NAR as if it stored it ([`provider::bucket`](crate::provider::bucket)). It reads only
+//! The delegate then serves the NAR as if it stored it ([`provider::bucket`](crate::serve_peers::bucket)). It reads only
 //! its own bucket, so no request is forwarded further.
 
 use std::time::Duration;
@@ -12,9 +12,9 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use tokio::time::timeout;
 
+use crate::caches::announced_nar::AnnouncedNar;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::query::BucketServeRequest;
-use crate::exchange::announced::AnnouncedNar;
 
 impl ClusterContext {
     /// Returns the first member that agrees to serve the NAR. They are tried one by one, nearest first. Cancel safe.

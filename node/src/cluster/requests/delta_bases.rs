@@ -17,11 +17,11 @@ use tokio::time::sleep;
 
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::requests::nix_store_access::{paths_offered_to, store_audience};
-use crate::local::LocalNode;
-use crate::local::delta_base::{BaseError, DeltaBase};
+use crate::local_node::LocalNode;
+use crate::local_node::delta_base::{BaseError, DeltaBase};
 use crate::sys::task::blocking;
 
-/// Opens the base that a member names in a delta request, if the member may read it. `provider/deltas.rs` calls it.
+/// Opens the base that a member names in a delta request, if the member may read it. `serve_peers/deltas.rs` calls it.
 pub(crate) trait DeltaBaseOpener: Send + Sync + 'static {
     /// This call blocks.
     fn open(

@@ -35,7 +35,7 @@ use crate::cluster::requests::startup_sync::StartupSync;
 use crate::sys::log::REQUEST_SPAN_TARGET;
 use crate::sys::task::{blocking, spawn};
 
-/// Looks up paths and their holders for the download sources in `source/`. It returns a peer's record only if a key of
+/// Looks up paths and their holders for the download sources in `fetch/source/`. It returns a peer's record only if a key of
 /// the cache has signed it, and hides paths that were just removed on this node.
 pub(crate) struct PathFinder {
     pub(crate) context: ClusterContext,

@@ -1,8 +1,8 @@
 //! Reads a complete NAR from one peer, in order, when its manifest (the list of its chunks) is not known.
 //!
 //! It is used when another member downloads a NAR from an upstream cache [for this
-//! node](crate::source::upstream::delegate), and when this node has to [sign](crate::service::push::signing) a path
-//! that was pushed to a member without the key. The sender is [`provider::upstream`](crate::provider::upstream).
+//! node](crate::fetch::source::upstream::delegate), and when this node has to [sign](crate::service::push::signing) a path
+//! that was pushed to a member without the key. The sender is [`provider::upstream`](crate::serve_peers::upstream).
 //!
 //! Each chunk arrives as a zstd *frame*. The frames are not trusted, so the caller must hash the NAR. A peer that is
 //! still downloading the NAR itself gets more time ([`PullTimeLimits`]), as a second download may be just as slow.
@@ -15,9 +15,9 @@ use attic_store::chunker::CHUNK_LEN_MAX;
 use tokio::sync::mpsc::Sender;
 use tokio::time::{Instant, sleep};
 
+use crate::cluster::exchange::ChunkExchange;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::query::{NarPartReply, NarPartRequest};
-use crate::exchange::ChunkExchange;
 use crate::sys::pipe::PipeMessage;
 
 pub(crate) struct NarPullParams<'a> {

@@ -17,6 +17,7 @@ use attic_store::StoreError;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::directory::view::PathKey;
+use crate::cluster::exchange::ChunkExchange;
 use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::network::query::HASHES_MAX;
 use crate::cluster::paths::announce::PathAnnouncer;
@@ -24,11 +25,10 @@ use crate::cluster::paths::promises::PromiseLedger;
 use crate::cluster::paths::sole_copies::SoleCopyFinder;
 use crate::cluster::replica::change_error::LogChangeError;
 use crate::cluster::replica::writer::HasLogWriter;
-use crate::exchange::ChunkExchange;
 use crate::jobs::copies::attachments::AttachmentCopier;
 use crate::jobs::copies::requester::PromiseRequester;
 use crate::jobs::copies::responder::PromiseResponder;
-use crate::local::rows::for_each_row;
+use crate::local_node::rows::for_each_row;
 
 /// How many paths a leaving node has handed over, and how many it could not.
 #[derive(Default)]

@@ -13,7 +13,7 @@ use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::paths::planner::PathPlanner;
 use crate::cluster::replica::change_error::LogChangeError;
 use crate::cluster::replica::writer::HasLogWriter;
-use crate::local::rows::for_each_row;
+use crate::local_node::rows::for_each_row;
 use crate::sys::worker::{CpuShare, Worker};
 
 /// The worker that evicts those paths and then collects garbage. It runs only on the node of a CI job.

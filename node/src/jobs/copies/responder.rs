@@ -33,8 +33,8 @@ use crate::cluster::replica::change_error::log_failure;
 use crate::cluster::replica::writer::{HasLogWriter, LogWriter};
 use crate::cluster::start::LogWritingComponents;
 use crate::cluster::tasks::ClusterTasks;
-use crate::download::spec::DownloadPurpose;
-use crate::source::cluster_path::ClusterPathFetcher;
+use crate::fetch::download::spec::DownloadPurpose;
+use crate::fetch::source::cluster_path::ClusterPathFetcher;
 use crate::sys::expiring_map::{ExpiringMap, expiring_map};
 
 /// Replies to the keep requests of other members, and of this node's own repairs. It replies `Promised` only once the

@@ -21,7 +21,7 @@ use crate::jobs::gc::retention::{
     ExpireOptions, ExpiredPathSet, ExpiryReport, UseAnnounceSchedule, expire, needs_clock_check,
 };
 use crate::jobs::state::JobContext;
-use crate::local::LocalNode;
+use crate::local_node::LocalNode;
 use crate::sys::task::blocking;
 use crate::sys::worker::{CpuShare, Worker};
 

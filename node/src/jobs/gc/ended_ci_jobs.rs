@@ -12,11 +12,11 @@ use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::Record;
 use attic_p2p::signed::Signed;
 
+use crate::caches::announced_nar::AnnouncedNar;
 use crate::cluster::deletion::may_delete;
 use crate::cluster::membership::members::now;
 use crate::cluster::replica::change_error::LogChangeError;
 use crate::cluster::replica::writer::{CommitError, HasLogWriter, PendingCommit};
-use crate::exchange::announced::AnnouncedNar;
 use crate::jobs::gc::clock::clock_ahead;
 use crate::jobs::state::JobClusterParts;
 use crate::sys::log::chain;

@@ -31,7 +31,7 @@ use crate::cluster::deletion::{DeletionBlocked, may_delete};
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::paths::retention::uses::{ExpireError, HOUR, touch_interval};
 use crate::jobs::state::{JobClusterParts, JobContext};
-use crate::local::{LocalNode, retention_period};
+use crate::local_node::{LocalNode, retention_period};
 use crate::sys::clock::unix_now;
 
 /// Expires the unused paths of all caches, and blocks. `ahead` is how far this machine's clock is ahead, if known.

@@ -7,8 +7,8 @@ use attic_store::StorePathHash;
 use futures::{StreamExt, stream};
 
 use crate::caches::SharedCache;
-use crate::download::spec::DownloadPurpose;
-use crate::source::cluster_path::ClusterPathFetcher;
+use crate::fetch::download::spec::DownloadPurpose;
+use crate::fetch::source::cluster_path::ClusterPathFetcher;
 use crate::sys::task::blocking;
 
 /// Downloads the paths that are not stored yet, and skips failures. Returns the paths that are stored afterwards.

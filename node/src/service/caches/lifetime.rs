@@ -20,7 +20,7 @@ use crate::api::inspect::{LifetimeSummary, LifetimesByPath, PathExpiry, PathKeep
 use crate::auth::Caller;
 use crate::caches::{Cache, SharedCache};
 use crate::jobs::gc::retention::expires_at;
-use crate::local::retention_period;
+use crate::local_node::retention_period;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 

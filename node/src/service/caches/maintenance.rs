@@ -14,11 +14,11 @@ use crate::api::bucket::{
 use crate::api::failure::Failure;
 use crate::api::report::verify_reply;
 use crate::api::{GcReply, GcRequest, VerifyReply};
-use crate::download::spec::DownloadPurpose;
-use crate::durable::check::no_bucket;
-use crate::durable::wait::wait_until_durable;
+use crate::fetch::download::spec::DownloadPurpose;
+use crate::fetch::resolve::NarQuery;
+use crate::jobs::bucket::check::no_bucket;
+use crate::jobs::bucket::wait::wait_until_durable;
 use crate::jobs::gc::collect;
-use crate::resolve::NarQuery;
 use crate::service::Services;
 use crate::service::errors::no_such_cache;
 

@@ -15,7 +15,7 @@ use crate::api::failure::Failure;
 use crate::api::{PinnedPath, RemoveReply, RemoveRequest};
 use crate::auth::Caller;
 use crate::caches::Cache;
-use crate::local::LocalNode;
+use crate::local_node::LocalNode;
 use crate::service::Services;
 use crate::service::caches::browse::scan;
 use crate::sys::clock::unix_now;

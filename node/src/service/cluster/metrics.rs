@@ -1,7 +1,7 @@
 //! Gathers the current values of the cluster's Prometheus metrics from its parts. [`ClusterValues`] has their help
 //! texts. Each member has a replicated *log* of *segments* (batches of records), and a *flight* is a NAR's download.
 
-use crate::exchange::BanCause;
+use crate::cluster::exchange::BanCause;
 use crate::metrics::Origin;
 use crate::metrics::cluster::ClusterValues;
 use crate::service::cluster::Cluster;

@@ -2,8 +2,8 @@
 
 use crate::api::ErrorKind;
 use crate::api::failure::Failure;
-use crate::durable::check::no_bucket;
-use crate::durable::journal::write_genesis;
+use crate::jobs::bucket::check::no_bucket;
+use crate::jobs::bucket::journal::write_genesis;
 use crate::service::Services;
 use crate::service::members::admins::require_admin;
 use crate::sys::log::chain;

@@ -11,8 +11,8 @@ use crate::api::{CachePatch, RetentionPeriod};
 use crate::auth::Caller;
 use crate::caches::CacheError;
 use crate::config::CacheConfig;
-use crate::local::LocalNode;
-use crate::pasted;
+use crate::config::pasted_secrets;
+use crate::local_node::LocalNode;
 use crate::service::Services;
 use crate::service::caches::manage::{create_cache, patch_cache, replace_key};
 use crate::service::errors::ticket_failure;
@@ -198,9 +198,9 @@ fn apply_cache(services: &Services, declared: &CacheConfig) -> Result<(), String
 fn read_key(file: &Path) -> Result<SecretKey, String> {
     let text = read_secret(file).map_err(|error| chain(&error))?;
     // The file may contain other text around the key, as when the key was pasted from a command's output.
-    let key = pasted::secret_key(&text).and_then(|key| Ok(key.parse::<SecretKey>()?));
+    let key = pasted_secrets::secret_key(&text).and_then(|key| Ok(key.parse::<SecretKey>()?));
     let key = key.map_err(|error| format!("{}: {error}", file.display()))?;
-    if pasted::has_text_before(key.name(), &text) {
+    if pasted_secrets::has_text_before(key.name(), &text) {
         let file = file.display();
         tracing::warn!(%file, name = key.name(), "the text before the name of a key is left out");
     }

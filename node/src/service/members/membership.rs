@@ -33,7 +33,7 @@ use crate::jobs::attach::attach_uploads;
 use crate::jobs::copies::leave::{hand_over_all, hand_over_attachments};
 use crate::jobs::copies::lost::{count_lost, lost_paths};
 use crate::jobs::member::cluster_key::has_other_admin_with_key;
-use crate::local::attachments::LOGS;
+use crate::local_node::attachments::LOGS;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::service::errors::try_blocking;

@@ -13,7 +13,7 @@ use crate::cluster::caches::steps::ApplyStep;
 use crate::cluster::replica::writer::HasLogWriter;
 use crate::jobs::keys::fetch_all::fetch_all;
 use crate::jobs::keys::retire::retire_local_keys;
-use crate::local::LocalNode;
+use crate::local_node::LocalNode;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::service::members::admins::require_admin;

@@ -11,7 +11,7 @@ use crate::api::PlanPath;
 use crate::api::failure::Failure;
 use crate::api::quarantine::has_quarantined_contents;
 use crate::caches::{Cache, SharedCache};
-use crate::local::removals::QuarantineTimes;
+use crate::local_node::removals::QuarantineTimes;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 

@@ -14,7 +14,7 @@ use crate::caches::Cache;
 use crate::caches::nar_file::{NarFileName, NarSuffix};
 use crate::caches::publish_error::PublishError;
 use crate::caches::push::PushAttribution;
-use crate::local::LocalNode;
+use crate::local_node::LocalNode;
 use crate::service::Services;
 use crate::sys::decode::{CompressionFormat, Decoder, MAGIC_LEN};
 use crate::sys::pipe::BodyReader;

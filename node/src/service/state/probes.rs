@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 use tokio::time::timeout;
 
+use crate::auto_push::queue::QueueHealth;
 use crate::bucket::SharedBucket;
 use crate::cluster::network::context::ClusterContext;
 use crate::jobs::gc::clock::ahead_of_members;
-use crate::push_queue::QueueHealth;
 use crate::sys::clock::unix_now;
 
 /// The latest result of each probe.

@@ -3,8 +3,8 @@
 use std::path::Path;
 
 use crate::api::ticket_cluster;
-use crate::local::LocalNode;
-use crate::pasted;
+use crate::config::pasted_secrets;
+use crate::local_node::LocalNode;
 use crate::sys::file::{read_file, read_secret};
 use crate::sys::log::chain;
 
@@ -25,6 +25,6 @@ pub(crate) fn read_ticket(file: &Path) -> Result<String, String> {
         return Err("this is a ticket: put it into a file, and name that file".to_owned());
     }
     let text = read_secret(file).map_err(|error| chain(&error))?;
-    pasted::ticket(&text)
+    pasted_secrets::ticket(&text)
         .map_err(|count| format!("{} has {count} tickets, expected one", file.display()))
 }

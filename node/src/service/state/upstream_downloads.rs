@@ -9,7 +9,7 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use crate::caches::Cache;
-use crate::resolve::{PathResolver, RemotePath};
+use crate::fetch::resolve::{PathResolver, RemotePath};
 use crate::sys::task::spawn;
 
 /// A bounded queue of these background downloads.

@@ -9,7 +9,7 @@ use crate::api::failure::Failure;
 use crate::api::inspect::{NodeSummary, ReadableCache};
 use crate::auth::Caller;
 use crate::cluster::network::names::{NodeLabel, agent_string};
-use crate::local::retention_period;
+use crate::local_node::retention_period;
 use crate::service::Services;
 use crate::service::state::probes::ProbeFreshness;
 use crate::service::status::overview;

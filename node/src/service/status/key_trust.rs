@@ -2,7 +2,7 @@
 //! in the user's process instead, where it also sees that user's own settings.
 
 use crate::api::inspect::Severity;
-use crate::nix_conf::{KEY_SETTINGS, parse_key, system_assignments, words};
+use crate::config::nix_conf::{KEY_SETTINGS, parse_key, system_assignments, words};
 use crate::service::Services;
 
 /// Returns an error for each cache whose paths Nix refuses, and a warning for each of which it trusts only an old key.

@@ -10,11 +10,12 @@ use attic_store::{StorePath, StorePathHash};
 
 use crate::api::inspect::Problem;
 use crate::api::inspect::Severity::{Notice, Warning};
+use crate::api::own_builds::DroppedCounts;
+use crate::auto_push::queue::dropped;
+use crate::auto_push::queue::{QueueHealth, QueueStall, roots};
+use crate::config::nix_conf::installed::{LostSettings, RECORD};
+use crate::config::nix_conf::system_conf_dir;
 use crate::metrics::Metrics;
-use crate::nix_conf::installed::{LostSettings, RECORD};
-use crate::nix_conf::system_conf_dir;
-use crate::push_queue::dropped::DroppedCounts;
-use crate::push_queue::{QueueHealth, QueueStall, roots};
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::service::push::blocker::PushBlocker;
@@ -60,7 +61,7 @@ impl StalledWork {
                 let nix_conf = system_conf_dir().join("nix.conf");
                 Self {
                     own_builds: own_builds::find_all(services, &queue.entries),
-                    dropped: DroppedCounts::read(&dir, unix_now(), is_in_private_cache),
+                    dropped: dropped::read(&dir, unix_now(), is_in_private_cache),
                     held_back: held_back_problem(services, &queue),
                     is_alone: cluster.is_none(),
                     is_cut_off: cluster

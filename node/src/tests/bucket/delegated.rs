@@ -6,8 +6,8 @@ use http_body_util::BodyExt;
 use hyper::StatusCode;
 use serde_json::json;
 
+use crate::caches::announced_nar::AnnouncedNar;
 use crate::cluster::network::query::{BucketServeRequest, PeerQuery};
-use crate::exchange::announced::AnnouncedNar;
 use crate::service::status::overview::bucket_view;
 use crate::tests::bucket::{TestKeeper, fetch, find};
 use crate::tests::member::TestMember;

@@ -20,7 +20,7 @@ use crate::cluster::membership::members::now;
 use crate::cluster::paths::announce::PathAnnouncer;
 use crate::cluster::replica::change_error::LogChangeError;
 use crate::cluster::replica::writer::{CommitError, PendingCommit};
-use crate::local::removals::{QuarantineTimes, QuarantinedVersions};
+use crate::local_node::removals::{QuarantineTimes, QuarantinedVersions};
 
 type VersionsByPath = BTreeMap<StorePathHash, BTreeSet<NarTag>>;
 

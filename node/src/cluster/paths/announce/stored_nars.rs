@@ -6,7 +6,7 @@ use attic_store::{NarHash, StoreError};
 
 use crate::caches::SharedCache;
 use crate::cluster::paths::announce::PathAnnouncer;
-use crate::local::rows::for_each_row;
+use crate::local_node::rows::for_each_row;
 
 impl PathAnnouncer {
     /// Announces to the cache's readers that this node has a NAR.

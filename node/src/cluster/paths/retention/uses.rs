@@ -17,8 +17,8 @@ use crate::cluster::directory::view::PathKey;
 use crate::cluster::paths::retention::{PathRetention, RetentionReason};
 use crate::cluster::replica::change_error::LogChangeError;
 use crate::cluster::replica::writer::PendingCommit;
-use crate::local::retention_period;
-use crate::local::rows::{for_each_page, for_each_row};
+use crate::local_node::retention_period;
+use crate::local_node::rows::{for_each_page, for_each_row};
 use crate::sys::clock::unix_now;
 
 impl PathRetention {

@@ -6,7 +6,7 @@ use crate::api::CachePatch;
 use crate::api::token::TokenId;
 use crate::caches::CacheRegistry;
 use crate::cluster::requests::remote_signing::RemoteSigningState;
-use crate::data_dir::DataDir;
+use crate::config::data_dir::DataDir;
 
 fn node(number: u8) -> NodeId {
     NodeId::from_bytes([number; 32])

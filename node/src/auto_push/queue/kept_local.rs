@@ -1,0 +1,72 @@
+//! With `--packages-only`, automatic pushes skip the builds that are not made from source code, since those may contain
+//! secrets. This records such builds for a week in the push queue's directory, for `status` and `queue list`.
+//!
+//! **Shape** of `stayed/`: a file for each day, named by the days since 1970, with one build on each line. Up to 0.8.0,
+//! a line had only the hash. A later package may refer to a listed build, which is then pushed after all.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io::{self, Write};
+use std::path::Path;
+
+use attic_store::{StorePath, StorePathHash};
+
+use crate::auto_push::queue::daily_files::{open_todays, prune_and_list, split_by_age};
+
+/// Adds builds to the record of a queue.
+pub fn add(queue: &Path, builds: &[&StorePath], now: u64) -> io::Result<()> {
+    if builds.is_empty() {
+        return Ok(());
+    }
+    let dir = queue.join(DIR);
+    prune_and_list(&dir, now);
+    let mut lines = String::new();
+    for build in builds {
+        lines += &format!("{build}\n");
+    }
+    open_todays(&dir, now)?.write_all(lines.as_bytes())
+}
+
+/// The recorded builds of a queue, each with its store path unless an older version has recorded it. Blocks.
+pub fn read(queue: &Path, now: u64) -> BTreeMap<StorePathHash, Option<StorePath>> {
+    let mut builds = BTreeMap::new();
+    let (recent, _) = split_by_age(&queue.join(DIR), now);
+    for file in recent {
+        for line in fs::read_to_string(file).unwrap_or_default().lines() {
+            if let Ok(path) = line.parse::<StorePath>() {
+                builds.insert(*path.hash(), Some(path));
+            } else if let Ok(hash) = line.parse() {
+                builds.entry(hash).or_default();
+            }
+        }
+    }
+    builds
+}
+
+const DIR: &str = "stayed";
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::auto_push::queue::daily_files::DAY;
+
+    #[test]
+    fn a_build_is_recorded_once_and_for_a_week() {
+        let queue = tempfile::tempdir().unwrap();
+        let queue = queue.path();
+        let [first, second] = [1, 2].map(|number| format!("{number:032}-rc").parse().unwrap());
+        add(queue, &[&first, &second], 100 * DAY).unwrap();
+        add(queue, &[&first], 103 * DAY).unwrap();
+        let counts = [107, 108, 111].map(|day| read(queue, day * DAY).len());
+        assert_eq!(counts, [2, 1, 0]);
+    }
+
+    #[test]
+    fn a_line_of_an_older_version_counts_without_a_name() {
+        let queue = tempfile::tempdir().unwrap();
+        let build: StorePath = format!("{:032}-rc", 1).parse().unwrap();
+        let mut file = open_todays(&queue.path().join(DIR), DAY).unwrap();
+        writeln!(file, "{}", build.hash()).unwrap();
+        assert_eq!(read(queue.path(), DAY), [(*build.hash(), None)].into());
+    }
+}

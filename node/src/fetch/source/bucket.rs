@@ -1,0 +1,122 @@
+//! The cluster's S3 bucket as a source of paths.
+//!
+//! **Trust**: as with [`peers`](crate::fetch::source::peers), each chunk must match the signed *manifest* (list of chunks).
+//! But a wrong chunk causes no ban: another copy is read, and its *pack* (the object that contains it) is checked.
+//!
+//! **Limits**: a lookup reads the local index of the bucket, and after a miss waits at most `mesh.deadline` for a
+//! refresh. An unreachable bucket gets no requests. Requests are billed, so a download takes from the bucket only the
+//! chunks that no peer delivers ([`chunks`](crate::fetch::source::chunks)).
+//!
+//! The bucket has no transfer of its own. It joins the peers' transfer as one more holder,
+//! [`BUCKET`](crate::cluster::exchange::bucket::BUCKET), which replies to the same requests from its packs.
+//!
+//! A node that has no bucket, cannot reach it or has not indexed it uses a *delegate*: a member that reads the bucket
+//! for it. It does so only for a path that a member has announced, so an ordinary miss costs no request.
+
+use std::sync::Arc;
+
+use attic_p2p::link::Reachability;
+use attic_p2p::record::PathRecord;
+use attic_store::StorePathHash;
+use tokio::time::timeout;
+
+use crate::api::diagnosis::MissReason;
+use crate::bucket::SharedBucket;
+use crate::caches::Cache;
+use crate::caches::announced_nar::AnnouncedNar;
+use crate::cluster::directory::provenance::is_publicly_signed;
+use crate::cluster::requests::finder::PathFinder;
+use crate::fetch::source::cluster_path::ClusterPathFetcher;
+use crate::fetch::source::miss::Miss;
+use crate::fetch::source::{LookupFuture, NarQuery, PathSource};
+use crate::metrics::Origin;
+use crate::sys::task::blocking;
+
+/// Finds for the resolver the announced paths whose NAR the bucket can deliver, directly or through a delegate.
+pub(crate) struct BucketSource {
+    pub(crate) bucket: Option<Arc<SharedBucket>>,
+    pub(crate) finder: Arc<PathFinder>,
+    pub(crate) paths: Arc<ClusterPathFetcher>,
+}
+
+impl PathSource for BucketSource {
+    fn find_path<'a>(&'a self, cache: &'a Arc<Cache>, hash: StorePathHash) -> LookupFuture<'a> {
+        Box::pin(async move {
+            let id = cache.settings.shared_as.ok_or(Miss::UNKNOWN)?;
+            let record = self.finder.find_announced(id, hash).await;
+            let record = record.ok_or(Miss::UNKNOWN)?;
+            self.check_deliverable(cache, &record).await?;
+            Ok(self.paths.remote(cache, record, Origin::S3).await)
+        })
+    }
+
+    fn find_nar<'a>(&'a self, query: &'a NarQuery) -> LookupFuture<'a> {
+        Box::pin(async move {
+            let id = query.cache.settings.shared_as.ok_or(Miss::UNKNOWN)?;
+            let record = self.finder.find_nar(id, query.nar, query.path).await;
+            let record = record.ok_or(Miss::UNKNOWN)?;
+            self.check_deliverable(&query.cache, &record).await?;
+            Ok(self.paths.announced_path(&query.cache, record, Origin::S3))
+        })
+    }
+}
+
+impl BucketSource {
+    async fn check_deliverable(&self, cache: &Cache, record: &PathRecord) -> Result<(), Miss> {
+        let context = &self.finder.context;
+        let is_public = || is_publicly_signed(&context.local, cache, &record.info);
+        let Some(bucket) = self.bucket.as_ref().filter(|bucket| bucket.is_reachable()) else {
+            if self.has_delegate(record).await {
+                return Ok(());
+            }
+            if !self.is_durable(record).await {
+                return Err(Miss::UNKNOWN);
+            }
+            let mut best = Reachability::GivenUp;
+            if let Some(bucket) = &self.bucket {
+                bucket.request_index();
+                best = bucket.reachability();
+            }
+            let readers = context.bucket_readers(record.cache);
+            context.probe(&readers);
+            if context.is_any_awaited(&readers) {
+                best = Reachability::Awaited;
+            }
+            return Err(Miss::outage(MissReason::BucketUnreachable, best, is_public));
+        };
+        let manifest = record.manifest;
+        if !bucket.is_indexed() {
+            let is_known = !bucket.is_index_deferred()
+                && bucket.blocking(move |bucket| bucket.has(&manifest)).await;
+            if is_known || self.has_delegate(record).await {
+                return Ok(());
+            }
+            bucket.request_index();
+        }
+        match timeout(self.finder.deadline, bucket.has_after_refresh(manifest)).await {
+            Ok(true) => Ok(()),
+            Err(_) if !bucket.is_indexed() || self.is_durable(record).await => Err(Miss::outage(
+                MissReason::Indexing,
+                Reachability::Awaited,
+                is_public,
+            )),
+            Ok(false) | Err(_) => Err(Miss::UNKNOWN),
+        }
+    }
+
+    async fn has_delegate(&self, record: &PathRecord) -> bool {
+        let nar = AnnouncedNar::of(record);
+        self.finder
+            .context
+            .find_bucket_delegate(&nar)
+            .await
+            .is_some()
+    }
+
+    async fn is_durable(&self, record: &PathRecord) -> bool {
+        let view = self.finder.context.view.clone();
+        let cache = record.cache;
+        let hash = *record.info.path.hash();
+        blocking(move || view.may_be_durable(cache, hash)).await
+    }
+}

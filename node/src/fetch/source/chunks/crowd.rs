@@ -1,0 +1,47 @@
+//! Remembers the *holders* (peers that have a NAR) that serve a *crowd*: many nodes that fetch the same NAR at once.
+//!
+//! The nodes of a crowd divide the sections (runs of chunks) of a large NAR among themselves, to spare the holder. A
+//! small NAR is already on its way before they have found each other. So for small NARs, a holder that lately had a
+//! crowd counts as far: this node first queries its neighbours, and waits to hear which sections they intend to fetch.
+
+use std::ops::Range;
+use std::time::{Duration, Instant};
+
+use attic_p2p::fetch::SourceTier;
+use attic_p2p::ids::NodeId;
+use parking_lot::Mutex;
+
+use crate::caches::announced_nar::AnnouncedNar;
+use crate::sys::expiring_map::{ExpiringMap, expiring_map};
+
+/// The holders that have lately had a crowd, for any NAR.
+pub(super) struct CrowdedHolders(Mutex<ExpiringMap<NodeId, ()>>);
+
+impl CrowdedHolders {
+    pub(super) fn new() -> Self {
+        Self(Mutex::new(expiring_map(CROWDED_FOR, CROWDED_MAX)))
+    }
+
+    pub(super) fn add(&self, holder: NodeId) {
+        self.0.lock().insert(holder, (), 1, Instant::now());
+    }
+
+    /// For a small NAR, changes the tier (distance) of crowded holders from `Lan` (wired) to `Crowded`, which is far.
+    pub(super) fn adjust_tiers(&self, nar: &AnnouncedNar, holders: &mut [(NodeId, SourceTier)]) {
+        let (_, len) = nar.file;
+        if !SMALL_LEN.contains(&len) {
+            return;
+        }
+        let crowded = self.0.lock();
+        for (node, tier) in holders {
+            if *tier == SourceTier::Lan && crowded.find(node, Instant::now()).is_some() {
+                *tier = SourceTier::Crowded;
+            }
+        }
+    }
+}
+
+/// The compressed length of a *small* NAR. For a shorter NAR, querying the neighbours costs much of what it saves.
+pub(super) const SMALL_LEN: Range<u64> = 32 << 10..4 << 20;
+const CROWDED_FOR: Duration = Duration::from_secs(5);
+const CROWDED_MAX: usize = 64;

@@ -1,0 +1,187 @@
+//! Turns a *path record*, a member's signed announcement of a path, into a NAR to download from peers or the bucket.
+//! A *holder* is a member that stores the NAR, a *frame* is a compressed chunk, and the *spool* is temporary storage.
+
+use std::sync::Arc;
+
+use attic_p2p::ids::NodeId;
+use attic_p2p::link::Reachability;
+use attic_p2p::record::PathRecord;
+use futures::future::BoxFuture;
+use tokio::sync::Semaphore;
+
+use crate::caches::Cache;
+use crate::caches::announced_nar::AnnouncedNar;
+use crate::cluster::directory::provenance::ChunkReuseChecker;
+use crate::cluster::network::context::ClusterContext;
+use crate::cluster::paths::planner::PathPlanner;
+use crate::cluster::requests::countersign::with_newest_signature;
+use crate::cluster::requests::finder::PathFinder;
+use crate::fetch::download::Downloads;
+use crate::fetch::download::publish::{PathToPublish, PublicationKind};
+use crate::fetch::download::remote::{NarTransfer, RemoteNar};
+use crate::fetch::download::spec::{DownloadPurpose, DownloadSpec};
+use crate::fetch::source::RemotePath;
+use crate::fetch::source::chunks::ChunkFetcher;
+use crate::metrics::Origin;
+use crate::sys::clock::unix_now;
+
+/// Downloads the paths that records announce. The peer source, the bucket source and the copy jobs share it.
+pub(crate) struct ClusterPathFetcher {
+    pub(crate) downloads: Arc<Downloads>,
+    pub(crate) chunks: Arc<ChunkFetcher>,
+    pub(crate) planner: Arc<PathPlanner>,
+    pub(crate) finder: Arc<PathFinder>,
+    /// Decides which caches are entitled to a NAR's bytes, so that shared chunks cannot leak private data. It also
+    /// tells whether a record's author is trusted for all caches, and whether a signer has *vouched* for its chunks.
+    pub(crate) provenance: Arc<ChunkReuseChecker>,
+    pub(crate) context: ClusterContext,
+    /// Limits the copies that members have requested from this node. Each keeps its permit until it is stored.
+    pub(crate) copy_permits: Arc<Semaphore>,
+}
+
+impl ClusterPathFetcher {
+    /// Returns the path as a narinfo shows it: with a signature of the cache's newest key, if possible.
+    pub(super) async fn remote(
+        self: &Arc<Self>,
+        cache: &Arc<Cache>,
+        record: Arc<PathRecord>,
+        origin: Origin,
+    ) -> RemotePath {
+        let info = with_newest_signature(&self.context, cache, &record).await;
+        let announced = self.announced_path(cache, record, origin);
+        RemotePath { info, ..announced }
+    }
+
+    pub(super) fn announced_path(
+        self: &Arc<Self>,
+        cache: &Arc<Cache>,
+        record: Arc<PathRecord>,
+        origin: Origin,
+    ) -> RemotePath {
+        RemotePath {
+            info: record.info.clone(),
+            nar: Arc::new(ClusterNar {
+                paths: Arc::clone(self),
+                cache: Arc::clone(cache),
+                record,
+                origin,
+                used_at: unix_now(),
+            }),
+            origin,
+        }
+    }
+
+    /// Returns the NAR for a copy in the background, which does not count as a use of the path.
+    pub(crate) fn nar_for_copy(
+        self: &Arc<Self>,
+        cache: &Arc<Cache>,
+        record: Arc<PathRecord>,
+    ) -> Arc<dyn RemoteNar> {
+        Arc::new(ClusterNar {
+            paths: Arc::clone(self),
+            cache: Arc::clone(cache),
+            used_at: match record.used_at.0 {
+                // Records of the first attic-node version have no time of use.
+                0 => unix_now(),
+                at => at.min(unix_now()),
+            },
+            record,
+            origin: Origin::Peer,
+        })
+    }
+
+    /// Stores a copy of a path on this node, without checking for disk space. Returns whether the NAR is stored.
+    pub(crate) async fn copy(self: &Arc<Self>, record: Arc<PathRecord>) -> bool {
+        let Some(cache) = self.context.local.caches.find_shared(&record.cache) else {
+            return false;
+        };
+        let nar = self.nar_for_copy(&cache, record);
+        match self.downloads.start_spooled(nar, DownloadPurpose::Copy) {
+            Ok(handle) => handle.until_stored().await.is_ok(),
+            Err(_) => false,
+        }
+    }
+}
+
+struct ClusterNar {
+    paths: Arc<ClusterPathFetcher>,
+    cache: Arc<Cache>,
+    record: Arc<PathRecord>,
+    origin: Origin,
+    used_at: u64,
+}
+
+impl ClusterNar {
+    /// Returns the members that may send the NAR, from their own store or from the bucket.
+    fn senders(&self) -> Vec<NodeId> {
+        let mut nodes = self.paths.finder.all_holders(&self.record.info.nar_hash);
+        if self.origin == Origin::S3 {
+            nodes.extend(self.paths.context.bucket_readers(self.record.cache));
+        }
+        nodes
+    }
+}
+
+impl RemoteNar for ClusterNar {
+    fn spec(&self) -> DownloadSpec {
+        // `serial` is the cache's local id.
+        let path = (self.cache.serial, *self.record.info.path.hash());
+        ChunkFetcher::spec(&AnnouncedNar::of(&self.record), path)
+    }
+
+    fn new_transfer(self: Arc<Self>) -> Box<dyn NarTransfer> {
+        let nar = AnnouncedNar::of(&self.record);
+        self.paths.chunks.new_transfer(nar)
+    }
+
+    fn members(&self) -> Vec<NodeId> {
+        self.paths.finder.holders(&self.record.info.nar_hash)
+    }
+
+    fn has_trusted_frames(&self) -> bool {
+        self.paths.provenance.has_trusted_frames(&self.record)
+    }
+
+    fn is_vouched_for(&self) -> bool {
+        self.paths.provenance.is_vouched_for(&self.record)
+    }
+
+    /// Describes how the stored NAR enters its cache as a copy, and records that the cache is entitled to its bytes.
+    fn publication(&self) -> BoxFuture<'_, Option<PathToPublish>> {
+        let Self { paths, record, .. } = self;
+        let object = AnnouncedNar::of(record).object();
+        paths.provenance.mark_supplied(object);
+        Box::pin(async move {
+            // The cache's keys may have changed since the download began.
+            let cache = paths.context.local.caches.find_shared(&record.cache)?;
+            Some(PathToPublish {
+                info: with_newest_signature(&paths.context, &cache, record).await,
+                cache: Arc::clone(&cache),
+                kind: PublicationKind::Replica {
+                    record: Arc::clone(record),
+                    used_at: self.used_at,
+                    planner: Arc::clone(&paths.planner),
+                    finder: Arc::clone(&paths.finder),
+                },
+            })
+        })
+    }
+
+    fn reachability(&self) -> Reachability {
+        let context = &self.paths.context;
+        let members = context.best_reachability(&self.senders());
+        match context.view.bucket.get() {
+            Some(bucket) if self.origin == Origin::S3 => members.min(bucket.reachability()),
+            Some(_) | None => members,
+        }
+    }
+
+    fn probe(&self) {
+        self.paths.context.probe(&self.senders());
+    }
+
+    fn report_unavailable(&self) {
+        let nar = &self.record.info.nar_hash;
+        self.paths.finder.mark_undelivered(nar);
+    }
+}

@@ -1,0 +1,188 @@
+//! The part of a node that needs no network: its configuration, identity, caches (named sets of store paths) and
+//! *store*. That store is not `/nix/store`: it keeps NARs as deduplicated *chunks* in large files called *packs*.
+//!
+//! `rows` iterates over stored paths, and `removals` remembers removed ones. `attachments` tracks uploaded build logs.
+//! `seed` and `delta_base` reuse local data to shorten transfers, and `traffic` keeps statistics across restarts.
+
+use std::io;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use attic_p2p::identity::{Identity, IdentityError};
+use attic_store::bucket::Bucket;
+use attic_store::{Store, StoreError};
+use parking_lot::RwLock;
+use tokio::sync::Notify;
+
+use crate::api::StoreUsage;
+use crate::bucket::prefixed::PrefixedBucket;
+use crate::caches::announce::ClusterPublishingSlot;
+use crate::caches::narinfo_memory::{NarinfoKey, NarinfoMemoryCache, NarinfoText};
+use crate::caches::privacy::PrivacyChecker;
+use crate::caches::publish::Publisher;
+use crate::caches::{Cache, CacheError, CacheRegistry};
+use crate::config::Config;
+use crate::config::data_dir::DataDir;
+use crate::config::nix_conf::private_keys;
+use crate::local_node::attachments::UnattachedUploadTracker;
+use crate::local_node::removals::RemovalLists;
+use crate::local_node::traffic::TrafficRecorder;
+use crate::metrics::Metrics;
+use crate::nix_store::LocalNixStore;
+use crate::sys::file::FileError;
+use crate::sys::log::chain;
+
+pub(crate) mod attachments;
+pub(crate) mod delta_base;
+pub(crate) mod removals;
+pub(crate) mod rows;
+mod seed;
+pub(crate) mod traffic;
+
+/// The state that a node has whether or not it is in a cluster. Nearly every other part shares it behind an `Arc`.
+pub(crate) struct LocalNode {
+    pub(crate) config: Config,
+    pub(crate) data: DataDir,
+    identity: RwLock<Identity>,
+    pub(crate) store: Store,
+    pub(crate) caches: Arc<CacheRegistry>,
+    pub(crate) privacy: Arc<PrivacyChecker>,
+    pub(crate) nix_store: LocalNixStore,
+    pub(crate) narinfos: Arc<NarinfoMemoryCache>,
+    pub(crate) publisher: Publisher,
+    pub(crate) removals: RemovalLists,
+    pub(crate) metrics: Metrics,
+    pub(crate) traffic: TrafficRecorder,
+    /// The cluster's S3 bucket and its name, if one is configured. It is set before the node enters a cluster.
+    pub(crate) bucket: OnceLock<(Arc<dyn Bucket>, String)>,
+    /// Notified when a cache's *retention period*, the time for which it keeps unused paths, may have changed.
+    pub(crate) period_changed: Notify,
+    pub(crate) unattached_uploads: UnattachedUploadTracker,
+}
+
+impl LocalNode {
+    pub(crate) fn new(
+        config: Config,
+        identity: Identity,
+        store: Store,
+        caches: CacheRegistry,
+        metrics: Metrics,
+    ) -> Self {
+        let narinfos = Arc::new(NarinfoMemoryCache::new(config.http.narinfo_memory));
+        let caches = Arc::new(caches);
+        let publisher = Publisher {
+            store: store.clone(),
+            caches: Arc::clone(&caches),
+            narinfos: Arc::clone(&narinfos),
+            cluster: ClusterPublishingSlot::default(),
+        };
+        let privacy = Arc::new(PrivacyChecker::new(&config.nix_store, publisher.clone()));
+        let local = Self {
+            traffic: TrafficRecorder::open(DataDir::new(&config.data_dir).traffic()),
+            removals: RemovalLists::new(DataDir::new(&config.data_dir).removed()),
+            data: DataDir::new(&config.data_dir),
+            nix_store: LocalNixStore::new(&config, Arc::clone(&privacy)),
+            privacy,
+            config,
+            identity: RwLock::new(identity),
+            store,
+            caches,
+            narinfos,
+            publisher,
+            metrics,
+            bucket: OnceLock::new(),
+            period_changed: Notify::new(),
+            unattached_uploads: UnattachedUploadTracker::new(),
+        };
+        if let Err(error) = local.remember_private_paths() {
+            tracing::warn!(
+                cause = chain(&error),
+                "remember the paths of private caches"
+            );
+        }
+        local
+    }
+
+    /// Marks as private the paths that an older release put into private caches, so that no push makes them public.
+    /// Also takes the keys that `use` has recorded while this node was not running.
+    fn remember_private_paths(&self) -> Result<(), CacheError> {
+        self.caches.remember_foreign_keys(&private_keys::read())?;
+        for cache in self.caches.snapshot().values() {
+            if self.caches.may_miss_stored_paths(cache) {
+                let removed = self.removals.list(&cache.name)?.into_iter().collect();
+                self.caches
+                    .remember_stored_paths(cache, &self.store, removed)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// The part of the bucket below `prefix`, and its name; `None` without a bucket.
+    pub(crate) fn open_bucket(&self, prefix: &str) -> Option<(Arc<dyn Bucket>, String)> {
+        let (root, name) = self.bucket.get()?;
+        let part = PrefixedBucket::new(Arc::clone(root), prefix.to_owned());
+        Some((Arc::new(part), format!("{name}{prefix}")))
+    }
+
+    /// Writes a small file that must be written even on a full disk, using the space that the store reserves for that.
+    pub(crate) fn write_with_reserve(
+        &self,
+        write: impl Fn() -> Result<(), FileError>,
+    ) -> io::Result<()> {
+        self.store
+            .with_emergency_space(|| write().map_err(|error| io::Error::new(error.kind(), error)))
+    }
+
+    pub(crate) fn identity(&self) -> Identity {
+        self.identity.read().clone()
+    }
+
+    /// Durably replaces this node's identity. Blocks on the disk.
+    ///
+    /// **Errors**: the key cannot be written; the identity is unchanged.
+    pub(crate) fn replace_identity(&self, identity: Identity) -> Result<(), IdentityError> {
+        identity.replace(&self.data.identity())?;
+        *self.identity.write() = identity;
+        Ok(())
+    }
+
+    /// Finds a narinfo in memory. That memory is cleared first if a path was evicted or a cache changed since.
+    pub(crate) fn cached_narinfo(&self, key: &NarinfoKey) -> Option<Arc<NarinfoText>> {
+        self.narinfos
+            .clear_if_stale(self.store.generation() + self.caches.generation());
+        self.narinfos.find(key)
+    }
+
+    pub(crate) fn record_read_error(&self, what: &'static str, error: &StoreError) {
+        tracing::error!(cause = chain(error), "read {what}");
+        self.metrics.store.read_errors.inc();
+    }
+
+    /// Store usage. Queries the file system for free space; otherwise cheap.
+    pub(crate) fn usage(&self) -> StoreUsage {
+        let usage = self.store.usage();
+        let disk = rustix::fs::statvfs(&self.config.data_dir).ok();
+        StoreUsage {
+            disk_bytes: usage.pack_bytes + usage.derived_bytes,
+            size_cap: usage.size_cap,
+            free_bytes: disk.map(|disk| disk.f_bavail.saturating_mul(disk.f_frsize)),
+            packs: usage.packs,
+            chunks: usage.chunks,
+            damaged_nars: usage.damaged_nars,
+            lost_packs: usage.lost_packs,
+            full: self.is_full(),
+        }
+    }
+
+    /// Whether nothing new can be stored. Queries the file system for its free space; otherwise cheap.
+    pub(crate) fn is_full(&self) -> bool {
+        // An error is reported where the store is used.
+        matches!(self.store.admits(1), Ok(false))
+    }
+}
+
+/// A cache's retention period; `None` for forever.
+pub(crate) fn retention_period(local: &LocalNode, cache: &Cache) -> Option<Duration> {
+    let default = local.config.gc.default_retention_period;
+    cache.settings.retention(default)
+}

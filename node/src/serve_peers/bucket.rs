@@ -1,0 +1,106 @@
+//! Decides which NARs this node reads from the *bucket*, the cluster's S3 storage, for members without access to it.
+//!
+//! Requests to the bucket are billed, so a NAR is *offered* only for a while after a member has requested that. The
+//! server in [`chunks`](super::chunks) then sends it as if it were stored, and checks each peer's rights. Nothing is
+//! written to the disk, so the NAR may be larger than this node's store.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use attic_p2p::ids::NodeId;
+use attic_p2p::wire::ChunkedNarId;
+use parking_lot::Mutex;
+
+use crate::bucket::SharedBucket;
+use crate::caches::announced_nar::AnnouncedNar;
+use crate::cluster::directory::provenance::ChunkReuseChecker;
+use crate::cluster::exchange::ChunkExchange;
+use crate::cluster::exchange::bucket::BucketChunkSource;
+use crate::cluster::network::query::BucketServeRequest;
+use crate::cluster::requests::finder::PathFinder;
+use crate::sys::expiring_map::{ExpiringMap, expiring_map};
+use crate::sys::task::blocking;
+
+/// Remembers the NARs in the bucket that members have requested, so that the chunk server may read them.
+pub(crate) struct BucketNarOffers {
+    bucket: Arc<SharedBucket>,
+    chunks: Arc<BucketChunkSource>,
+    finder: Arc<PathFinder>,
+    provenance: Arc<ChunkReuseChecker>,
+    offered: Mutex<ExpiringMap<ChunkedNarId, ()>>,
+}
+
+impl BucketNarOffers {
+    pub(crate) fn new(
+        bucket: Arc<SharedBucket>,
+        exchange: &ChunkExchange,
+        finder: Arc<PathFinder>,
+        provenance: Arc<ChunkReuseChecker>,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            chunks: Arc::new(BucketChunkSource::new(
+                Arc::clone(&bucket),
+                exchange.memory(),
+            )),
+            bucket,
+            finder,
+            provenance,
+            offered: Mutex::new(expiring_map(OFFERED_FOR, OFFERED_MAX)),
+        })
+    }
+
+    /// Offers a NAR if the member may read it and the bucket can deliver it. Returns whether the NAR is offered now.
+    pub(crate) async fn offer(self: &Arc<Self>, from: NodeId, request: BucketServeRequest) -> bool {
+        let provider = Arc::clone(self);
+        let Some(nar) = blocking(move || provider.find_readable_nar(from, request)).await else {
+            return false;
+        };
+        let deadline = self.finder.deadline;
+        if !self.bucket.can_deliver(nar.manifest, deadline).await {
+            return false;
+        }
+        let now = Instant::now();
+        // Each entry weighs 1, so only their number is limited.
+        self.offered.lock().insert(nar.object(), (), 1, now);
+        true
+    }
+
+    /// Returns the reader for a NAR that is offered. Each use extends the offer.
+    pub(super) fn offered_source(&self, object: ChunkedNarId) -> Option<Arc<BucketChunkSource>> {
+        let now = Instant::now();
+        let mut offered = self.offered.lock();
+        offered.find(&object, now)?;
+        if !self.bucket.is_reachable() {
+            return None;
+        }
+        offered.insert(object, (), 1, now);
+        Some(Arc::clone(&self.chunks))
+    }
+
+    /// Returns the NAR if the peer may read it. Knowing its hashes grants no access, because the bucket has the NARs of
+    /// all caches. This blocks the thread.
+    fn find_readable_nar(&self, peer: NodeId, request: BucketServeRequest) -> Option<AnnouncedNar> {
+        let cache = request.cache;
+        let view = &self.finder.context.view;
+        // A node that was out of touch for long may not know that the path has been removed.
+        if !view.may_read(peer, cache) || view.may_have_missed_removals() {
+            return None;
+        }
+        let object = ChunkedNarId {
+            cache: Some(cache),
+            nar: request.nar,
+            manifest: request.manifest,
+        };
+        // Some member must have announced a path of this cache with this NAR and this *manifest* (its list of chunks).
+        // *Dots* are the ids of such announcements.
+        let record = view.path_at(view.dots_of_object(cache, &object).pop()?)?;
+        let nar = AnnouncedNar::of(&record);
+        let was_just_removed = self.finder.is_hidden(cache, record.info.path.hash());
+        // A writer could announce the hashes of another cache's private NAR. `may_reuse` rules that out.
+        (!was_just_removed && self.provenance.may_reuse(&nar)).then_some(nar)
+    }
+}
+
+/// A peer whose offer has expired or was displaced repeats its request.
+const OFFERED_FOR: Duration = Duration::from_secs(60);
+const OFFERED_MAX: usize = 1 << 14;
