@@ -590,7 +590,7 @@ pub(crate) struct RmArgs {
     #[arg(long)]
     pub(crate) closure: bool,
     #[command(flatten)]
-    pub(crate) how: RemovalOptions,
+    pub(crate) options: RemovalOptions,
 }
 
 #[derive(Args, Debug)]
@@ -613,7 +613,7 @@ pub(crate) struct QuarantineArgs {
     #[arg(long, value_name = "WHEN", requires = "by_member")]
     pub(crate) since: Option<names::PastTime>,
     #[command(flatten)]
-    pub(crate) how: RemovalOptions,
+    pub(crate) options: RemovalOptions,
 }
 
 #[derive(Args, Clone, Copy, Debug)]

@@ -1,7 +1,7 @@
 //! Dispatches the subcommands. Each module is named after its subcommand, calls the node, and prints the result.
 //!
 //! `for_ci_job` points a command at the node of a CI job that is running on this machine, if there is one, and
-//! `RequiredNodeApi` says what the command needs of that node. `interruptible` makes Ctrl-C cancel a command.
+//! `RequiredAccess` says what the command needs of that node. `interruptible` makes Ctrl-C cancel a command.
 
 use crate::args::CliCommand;
 use crate::args::unattended::{CiCommand, QueueCommand};
@@ -9,7 +9,7 @@ use crate::context::Context;
 use crate::exit::Result;
 use crate::path_filter::FilterArgs;
 use crate::signals::interruptible;
-use crate::unattended::job::node::{RequiredNodeApi, for_ci_job};
+use crate::unattended::job::node::{RequiredAccess, for_ci_job};
 
 mod admin;
 mod build_once;
@@ -63,7 +63,7 @@ pub(crate) async fn run(context: Context, subcommand: CliCommand) -> Result<()> 
         CliCommand::Install(args) => install::run(&context, &args).await,
         CliCommand::Uninstall(args) => uninstall::run(&context, &args).await,
         CliCommand::Doctor(args) => {
-            doctor::run(&for_ci_job(context, RequiredNodeApi::Caches).await, &args).await
+            doctor::run(&for_ci_job(context, RequiredAccess::Caches).await, &args).await
         }
         CliCommand::Man { dir } => completions::write_man_pages(&dir),
         CliCommand::Stopped => {
@@ -75,7 +75,7 @@ pub(crate) async fn run(context: Context, subcommand: CliCommand) -> Result<()> 
         CliCommand::Demo(args) => demo::run(&context.ui, args).await,
         CliCommand::Up(args) => up::run(context, args).await,
         CliCommand::Push(args) => {
-            let context = for_ci_job(context, RequiredNodeApi::Changes).await;
+            let context = for_ci_job(context, RequiredAccess::Changes).await;
             interruptible(push::run(&context, args)).await
         }
         CliCommand::Exec(args) => exec::run(&context, &args).await,
@@ -98,7 +98,7 @@ pub(crate) async fn run(context: Context, subcommand: CliCommand) -> Result<()> 
         CliCommand::Quarantine(args) => rm::quarantine(&context, &args).await,
         CliCommand::Pin(subcommand) => {
             pin::run(
-                &for_ci_job(context, RequiredNodeApi::Changes).await,
+                &for_ci_job(context, RequiredAccess::Changes).await,
                 subcommand,
             )
             .await
@@ -106,7 +106,7 @@ pub(crate) async fn run(context: Context, subcommand: CliCommand) -> Result<()> 
         CliCommand::Gc(args) => gc::run(&context, &args).await,
         CliCommand::Verify(args) => verify::run(&context, &args).await,
         CliCommand::Status(args) => {
-            status::run(&for_ci_job(context, RequiredNodeApi::Status).await, args).await
+            status::run(&for_ci_job(context, RequiredAccess::Status).await, args).await
         }
         CliCommand::Cluster(subcommand) => cluster::run(&context, subcommand).await,
         CliCommand::S3(subcommand) => s3::run(&context, subcommand).await,
@@ -116,7 +116,7 @@ pub(crate) async fn run(context: Context, subcommand: CliCommand) -> Result<()> 
         CliCommand::Share(subcommand) => share::run(&context, subcommand).await,
         CliCommand::BuildOnce(subcommand) => build_once::run(&context, subcommand).await,
         CliCommand::Peers(args) => {
-            peers::run(&for_ci_job(context, RequiredNodeApi::Status).await, args).await
+            peers::run(&for_ci_job(context, RequiredAccess::Status).await, args).await
         }
         CliCommand::Revoke(args) => revoke::run(&context, &args).await,
         CliCommand::Ticket(subcommand) => ticket::run(&context, subcommand).await,

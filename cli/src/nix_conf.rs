@@ -19,7 +19,7 @@
 use attic_node_core::config::nix_conf::syntax::{NixConfLine, lines};
 use attic_store::cache_name::CacheName;
 
-use self::block::{ChangeBeforeAppend, MarkedBlock, body_of};
+use self::block::{AppendAdjustment, MarkedBlock, body_of};
 
 pub(crate) use self::block::MARKER;
 pub use self::substituter::Substituter;
@@ -132,10 +132,10 @@ impl NixConf {
         // Only the first block can record that we created the file, so the new one takes over the adjustment.
         let adjustment = match self.parts.first_mut() {
             Some(ConfPart::Block(first)) => {
-                std::mem::replace(&mut first.adjustment, ChangeBeforeAppend::Nothing)
+                std::mem::replace(&mut first.adjustment, AppendAdjustment::Nothing)
             }
-            None if !self.exists => ChangeBeforeAppend::NewFile,
-            Some(ConfPart::Other(_)) | None => ChangeBeforeAppend::Nothing,
+            None if !self.exists => AppendAdjustment::NewFile,
+            Some(ConfPart::Other(_)) | None => AppendAdjustment::Nothing,
         };
         let name = kind.name.to_owned();
         let body = settings.into();
@@ -234,22 +234,22 @@ impl NixConf {
     /// Checks the block's adjustment against the text before it, and strips an added line break from that text.
     fn push_parsed(&mut self, mut block: MarkedBlock) {
         match (block.adjustment, self.parts.last_mut()) {
-            (ChangeBeforeAppend::LineBreak, Some(ConfPart::Other(text)))
+            (AppendAdjustment::LineBreak, Some(ConfPart::Other(text)))
                 if text.len() > 1 && !text.ends_with(b"\r\n") =>
             {
                 text.pop();
             }
-            (ChangeBeforeAppend::NewFile, None) => {}
-            _ => block.adjustment = ChangeBeforeAppend::Nothing,
+            (AppendAdjustment::NewFile, None) => {}
+            _ => block.adjustment = AppendAdjustment::Nothing,
         }
         self.parts.push(ConfPart::Block(block));
     }
 
     fn append(&mut self, name: &str, body: Vec<u8>) {
         let adjustment = match self.parts.last() {
-            None if !self.exists => ChangeBeforeAppend::NewFile,
-            Some(ConfPart::Other(text)) if !text.ends_with(b"\n") => ChangeBeforeAppend::LineBreak,
-            None | Some(_) => ChangeBeforeAppend::Nothing,
+            None if !self.exists => AppendAdjustment::NewFile,
+            Some(ConfPart::Other(text)) if !text.ends_with(b"\n") => AppendAdjustment::LineBreak,
+            None | Some(_) => AppendAdjustment::Nothing,
         };
         let name = name.to_owned();
         self.parts.push(ConfPart::Block(MarkedBlock {
@@ -271,11 +271,11 @@ impl NixConf {
         self.parts.remove(at);
         match self.parts.get_mut(at) {
             Some(ConfPart::Block(next)) => next.adjustment = removed,
-            Some(ConfPart::Other(text)) if removed == ChangeBeforeAppend::LineBreak => {
+            Some(ConfPart::Other(text)) if removed == AppendAdjustment::LineBreak => {
                 text.insert(0, b'\n')
             }
             Some(ConfPart::Other(_)) => {}
-            None if removed == ChangeBeforeAppend::NewFile => self.exists = !self.parts.is_empty(),
+            None if removed == AppendAdjustment::NewFile => self.exists = !self.parts.is_empty(),
             None => {}
         }
     }

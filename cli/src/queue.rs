@@ -28,7 +28,7 @@ use std::time::Duration;
 
 use attic_node_core::api::path_filter::QueuePushTarget;
 pub(crate) use attic_node_core::auto_push::queue::INCOMING_FILE;
-use attic_node_core::auto_push::queue::dropped::{self, DropCause};
+use attic_node_core::auto_push::queue::dropped::{self, BuildDropCause};
 use attic_node_core::auto_push::queue::kept_local;
 use attic_node_core::auto_push::queue::{
     LOCK_FILE, PENDING_FILE, QueueRecord, RECORD_FILES, TAKEN_FILE, TARGET_FILE, visit_records,
@@ -151,7 +151,7 @@ impl PushQueue {
     }
 
     /// Counts dropped paths for `status`. The caller also prints their names, so a failure loses only the count.
-    pub(crate) fn count_dropped(&self, cause: DropCause, paths: usize) {
+    pub(crate) fn count_dropped(&self, cause: BuildDropCause, paths: usize) {
         let _ = dropped::add(&self.dir, cause, paths, unix_now());
     }
 

@@ -17,8 +17,8 @@ use indicatif::{MultiProgress, ProgressDrawTarget};
 use serde::Serialize;
 
 use self::escape::multiline;
-use self::screen::TerminalSize;
 use self::table::Column;
+use self::terminal_size::TerminalSize;
 use crate::args::flags::ConfirmArgs;
 use crate::client::ClientError;
 use crate::exit::{CliError, Result};
@@ -30,8 +30,8 @@ pub(crate) use self::waiting::Spinner;
 pub(crate) mod escape; // Makes control characters visible.
 pub(crate) mod progress; // Prints the progress of a push.
 mod rate; // Computes an upload's rate and the time left.
-pub(crate) mod screen; // Fits text to the terminal's size.
 pub(crate) mod table; // Aligns columns.
+pub(crate) mod terminal_size; // Fits text to the terminal's size.
 mod waiting; // Shows a spinner.
 
 /// A handle on the program's output. Clones share the progress bars.

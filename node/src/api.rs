@@ -15,7 +15,7 @@
 //! GET    caches/{name}/paths?after=<hash>&limit=<n>&elsewhere=<RemotePathMode> -> PathPage
 //! POST   caches/{name}/remove  RemoveRequest -> RemoveReply
 //! POST   caches/{name}/pushed-by  PathsByPusherRequest -> PathsByPusherReply
-//! GET    caches/{name}/pushers        -> [NodeIdAndName]     members, former ones, and all that have pushed
+//! GET    caches/{name}/pushers        -> [KnownNode]     members, former ones, and all that have pushed
 //! GET    caches/{name}/pushed-by/{node}?since=<time> -> MemberPushes
 //! POST   caches/{name}/attic-nars  AtticNarCompressions -> 204
 //! GET    caches/{name}/pins           -> [PinView]

@@ -15,7 +15,7 @@ use data_encoding::{BASE64, HEXLOWER};
 use parking_lot::RwLock;
 
 use crate::auth::token::{AuthToken, TokenError, TokenKeys};
-use crate::sys::file::{FileError, FileMode, read_secret, replace_file};
+use crate::sys::file::{FileError, FileSecrecy, read_secret, replace_file};
 use crate::sys::random::random;
 
 pub(crate) mod key_files;
@@ -121,7 +121,7 @@ impl AdminToken {
 
     fn create(file: &Path) -> Result<String, FileError> {
         let token = HEXLOWER.encode(&random::<32>()) + "\n";
-        replace_file(file, &token, FileMode::Secret)?;
+        replace_file(file, &token, FileSecrecy::Secret)?;
         Ok(token)
     }
 
@@ -188,7 +188,7 @@ mod tests {
         let file = dir.path().join("admin-token");
         for damaged in [&b""[..], b"\0\0\0\0", b"\xff\xfe\xfd"] {
             std::fs::remove_file(&file).ok();
-            replace_file(&file, "", FileMode::Secret).unwrap();
+            replace_file(&file, "", FileSecrecy::Secret).unwrap();
             std::fs::write(&file, damaged).unwrap();
             let made = AdminToken::load_or_create(&file).unwrap();
             assert!(made.matches(read_secret(&file).unwrap().trim().as_bytes()));

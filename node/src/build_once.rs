@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 
 use crate::api::builds::{
     BuildAdvice, BuildAdviceRequest, BuildEndEvent, BuildHookReport, BuildOutputs, BuildView,
-    BuildingMember, CallingNixProcess, PeerBuiltOutputs, main_output,
+    BuildingMember, NixCommand, OfferedOutputs, main_output,
 };
 use crate::build_once::own::{ClaimedBuilds, build_id};
 use crate::cluster::network::context::ClusterContext;
@@ -90,7 +90,7 @@ impl BuildAdvisor {
     }
 
     /// Renews the claims of the running builds, and returns the offers for the builds that the command waits for.
-    pub(crate) fn report(&self, report: BuildHookReport) -> Vec<PeerBuiltOutputs> {
+    pub(crate) fn report(&self, report: BuildHookReport) -> Vec<OfferedOutputs> {
         let command = &report.command;
         // This keeps the command's waiter from expiring while the command runs.
         self.with_waiter(command, |_| ());
@@ -106,7 +106,7 @@ impl BuildAdvisor {
         report.waiting.iter().filter_map(offer).collect()
     }
 
-    fn apply_events(&self, command: &CallingNixProcess, events: &[(BuildOutputs, BuildEndEvent)]) {
+    fn apply_events(&self, command: &NixCommand, events: &[(BuildOutputs, BuildEndEvent)]) {
         for (outputs, event) in events {
             let Some(build) = build_id(outputs) else {
                 continue;
@@ -145,7 +145,7 @@ impl BuildAdvisor {
         views
     }
 
-    fn decide_advice(&self, command: &CallingNixProcess, outputs: &[StorePath]) -> BuildAdvice {
+    fn decide_advice(&self, command: &NixCommand, outputs: &[StorePath]) -> BuildAdvice {
         // Outputs may come from the builder's Nix store, so a node that fetches from no such store never waits.
         if !self.local.config.nix_store.take {
             return BuildAdvice::Build;
@@ -174,7 +174,7 @@ impl BuildAdvisor {
                     self.nix_stores.expect_path(builder.node, *output.hash());
                 }
                 name_of(builder.cache).map_or(BuildAdvice::Build, |cache| {
-                    BuildAdvice::Fetch(PeerBuiltOutputs {
+                    BuildAdvice::Fetch(OfferedOutputs {
                         outputs: outputs.to_vec(),
                         builder: self.describe_builder(builder),
                         seconds_left: left.as_secs(),
@@ -199,11 +199,7 @@ impl BuildAdvisor {
     }
 
     /// Runs `work` on the command's waiter, which limits its waits and remembers the members that failed to deliver.
-    fn with_waiter<T>(
-        &self,
-        command: &CallingNixProcess,
-        work: impl FnOnce(&mut BuildWaiter) -> T,
-    ) -> T {
+    fn with_waiter<T>(&self, command: &NixCommand, work: impl FnOnce(&mut BuildWaiter) -> T) -> T {
         let mut waiters = self.waiters.lock();
         let now = Instant::now();
         waiters.retain(|_, (_, used)| now - *used < WAITER_TTL);

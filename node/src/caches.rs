@@ -28,7 +28,7 @@ use crate::caches::private_history::PrivatePathHistory;
 use crate::caches::settings::{CacheSettings, KEYS_MAX, KeyRetirement};
 use crate::config::data_dir::DataDir;
 use crate::sys::clock::unix_now;
-use crate::sys::file::{FileError, FileMode, read_secret, remove_file, replace_file};
+use crate::sys::file::{FileError, FileSecrecy, read_secret, remove_file, replace_file};
 use crate::sys::random::random;
 
 pub(crate) use self::cache::{Cache, SharedCache};
@@ -444,7 +444,7 @@ impl CacheRegistry {
 
     fn write_key(&self, name: &CacheName, secret: &SecretKey) -> Result<(), FileError> {
         let text = secret.to_text() + "\n";
-        replace_file(&self.dir.cache_key(name), &text, FileMode::Secret)
+        replace_file(&self.dir.cache_key(name), &text, FileSecrecy::Secret)
     }
 
     fn insert(&self, cache: Cache) -> Arc<Cache> {

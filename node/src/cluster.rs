@@ -16,7 +16,7 @@
 //! [`tasks`] owns their background tasks, and [`files`] stores the membership on disk. [`deletion`] decides whether
 //! deleting by age is safe, and `clock` supplies the protocol's time.
 //!
-//! Locks must be taken in this order: `CacheConfigWriter::editing`, `LocalCacheUpdater::adopting`,
+//! Locks must be taken in this order: `CacheConfigWriter::editing`, `DirectoryApplier::adopting`,
 //! `PathAnnouncer::paging_lock`, `PathLocks`, `PathAnnouncer::outbox`, `DirectoryView::sync_lock`, the replica.
 
 pub(crate) mod caches;

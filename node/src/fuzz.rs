@@ -24,7 +24,7 @@ use crate::http::condition::{RangeSelection, is_etag_listed, select_range};
 use crate::http::host::AllowedHosts;
 use crate::http::target::{CacheObject, RequestTarget};
 use crate::nix_store::daemon;
-use crate::nix_store::filter::{ApproximatePathSet, FilterHashAndDiff};
+use crate::nix_store::filter::{ApproximatePathSet, FilterSummary};
 use crate::sys::tls::X509Certificate;
 
 /// Checks that the input is refused as a token. If it parses as rights, a token issued with them must round-trip.
@@ -128,7 +128,7 @@ pub fn member_message(bytes: &[u8]) {
 
 /// Parses the probabilistic filter by which a member advertises its Nix store's paths, and searches an accepted one.
 pub fn path_filter(bytes: &[u8]) {
-    let Ok((summary, filter)) = postcard::take_from_bytes::<FilterHashAndDiff>(bytes) else {
+    let Ok((summary, filter)) = postcard::take_from_bytes::<FilterSummary>(bytes) else {
         return;
     };
     if let Some(set) = ApproximatePathSet::from_peer(summary, Bytes::copy_from_slice(filter)) {

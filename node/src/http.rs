@@ -87,7 +87,7 @@ mod upload;
 
 /// The request handler behind a listener. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct ListenerHandler {
+pub(crate) struct HttpEndpoint {
     pub(crate) server: Arc<HttpServer>,
     /// The routes for everything that is not an object of a cache.
     pub(crate) routes: Router,
@@ -105,7 +105,7 @@ pub(crate) enum SocketKind {
     Guest,
 }
 
-impl ListenerHandler {
+impl HttpEndpoint {
     pub(crate) fn new(
         server: &Arc<HttpServer>,
         socket: SocketKind,
@@ -125,7 +125,7 @@ impl ListenerHandler {
 
 /// The hyper service that handles the requests of one connection.
 pub(crate) struct ConnectionService {
-    endpoint: ListenerHandler,
+    endpoint: HttpEndpoint,
     activity: Arc<ConnectionActivity>,
     client: Arc<ConnectedClient>,
 }
@@ -159,7 +159,7 @@ impl Service<Request<Incoming>> for ConnectionService {
     }
 }
 
-async fn handle_request(endpoint: ListenerHandler, request: Request<Incoming>) -> Response<Body> {
+async fn handle_request(endpoint: HttpEndpoint, request: Request<Incoming>) -> Response<Body> {
     let span = debug_span!(
         target: REQUEST_SPAN_TARGET,
         "request",
@@ -212,7 +212,7 @@ fn check_request<B>(
 
 /// Passes a request to its handler. The returned [`Route`] is only its label in the metrics.
 async fn dispatch(
-    endpoint: ListenerHandler,
+    endpoint: HttpEndpoint,
     mut request: Request<Incoming>,
 ) -> (Route, Response<Body>) {
     if let Some(page) = page::try_serve(&endpoint.server, &request) {

@@ -7,7 +7,7 @@
 //! | [`Node`](node::Node) | `node.rs` | the data directory's lock, the listeners, the workers, and `Services` |
 //! | `Services` | `service.rs` | what requests use: `LocalNode`, `JobContext`, `PathResolver`, tokens, push sessions, and the `Cluster`, if any |
 //! | `LocalNode` | `local_node.rs` | what needs no network: configuration, store, caches, this machine's Nix store, metrics |
-//! | `JobContext` | `jobs/state.rs` | what the background jobs of every node share, such as the history of collections |
+//! | `JobContext` | `jobs/context.rs` | what the background jobs of every node share, such as the history of collections |
 //! | `PathResolver` | `fetch/resolve.rs` | the downloads and the upstreams |
 //! | `Cluster` | `service/cluster.rs` | what ends when the node leaves: members, lookups, tasks, `LogWritingComponents`, `ClusterContext` |
 //! | `LogWritingComponents` | `cluster/start.rs` | the parts that write this node's log or follow the directory: announcer, promises, retention |

@@ -17,7 +17,7 @@ use tokio::sync::Notify;
 use crate::api::StoreUsage;
 use crate::bucket::prefixed::PrefixedBucket;
 use crate::caches::announce::ClusterPublishingSlot;
-use crate::caches::narinfo_memory::{NarinfoKey, NarinfoMemoryCache, NarinfoText};
+use crate::caches::narinfo_memory::{NarinfoKey, NarinfoMemoryCache, RenderedNarinfo};
 use crate::caches::privacy::PrivacyChecker;
 use crate::caches::publish::Publisher;
 use crate::caches::{Cache, CacheError, CacheRegistry};
@@ -147,7 +147,7 @@ impl LocalNode {
     }
 
     /// Finds a narinfo in memory. That memory is cleared first if a path was evicted or a cache changed since.
-    pub(crate) fn cached_narinfo(&self, key: &NarinfoKey) -> Option<Arc<NarinfoText>> {
+    pub(crate) fn cached_narinfo(&self, key: &NarinfoKey) -> Option<Arc<RenderedNarinfo>> {
         self.narinfos
             .clear_if_stale(self.store.generation() + self.caches.generation());
         self.narinfos.find(key)

@@ -20,7 +20,7 @@ use attic_store::{ChunkId, NarHash, PathInfo, StoreDir, StorePath, StorePathHash
 use parking_lot::{Mutex, RwLock};
 
 use crate::api::diagnosis::PathOfferStatus;
-use crate::api::sharing::{OwnStoreStatus, ShareState};
+use crate::api::sharing::{ShareState, StoreOfferStatus};
 use crate::auto_push::policy::local_builds::{BuildEvaluator, DeliveryRoute};
 use crate::auto_push::policy::rules::PushAction;
 use crate::caches::audience::Audience;
@@ -30,7 +30,7 @@ use crate::caches::{Cache, CacheRegistry};
 use crate::config::data_dir::DataDir;
 use crate::config::{Config, NixStoreConfig};
 use crate::nix_store::catalog::ValidPathCatalog;
-use crate::nix_store::checks::{CheckLevel, CheckOutcome, PathChecker, VerifiedPath};
+use crate::nix_store::checks::{CheckLevel, CheckOutcome, CheckedPath, PathChecker};
 use crate::nix_store::entry::{FullCatalogEntry, parse_store_path};
 use crate::nix_store::inventory::{OfferInventory, visit_offered};
 use crate::nix_store::rules::{OfferRules, OfferScope, is_withheld_by_name};
@@ -73,7 +73,7 @@ pub(crate) struct LocalNixStore {
     offered_builds: AtomicU64,
     scan: Mutex<ScanState>,
     /// The current errors. Only the fields `unreadable` and `shut_out` (the Nix daemon refuses this user) are set.
-    errors: Mutex<OwnStoreStatus>,
+    errors: Mutex<StoreOfferStatus>,
 }
 
 impl LocalNixStore {
@@ -284,7 +284,7 @@ impl LocalNixStore {
         self.checks.check(&self.catalog, info, check)
     }
 
-    pub(crate) fn read_piece(&self, checked: &VerifiedPath, number: u64) -> Option<Vec<u8>> {
+    pub(crate) fn read_piece(&self, checked: &CheckedPath, number: u64) -> Option<Vec<u8>> {
         self.checks.read_piece(&self.catalog, checked, number)
     }
 
@@ -414,12 +414,12 @@ impl LocalNixStore {
         self.builds.is_packages_only()
     }
 
-    pub(crate) fn status(&self, caches: &CacheRegistry) -> OwnStoreStatus {
+    pub(crate) fn status(&self, caches: &CacheRegistry) -> StoreOfferStatus {
         let errors = self.is_shared().then(|| self.errors.lock().clone());
         let offered_builds = self.offered_builds.load(Ordering::Relaxed);
         let inventory = self.inventory();
         let builds = inventory.local_builds.len() as u64;
-        OwnStoreStatus {
+        StoreOfferStatus {
             state: self.switch.state(),
             pause: self.switch.pause(),
             // The inventory also lists local builds that a request may find withheld. Only the confirmed ones count.
@@ -450,12 +450,12 @@ impl LocalNixStore {
 }
 
 /// The sharing choices that are saved in this data directory or configured. Only `state` and `builds` are set.
-pub fn saved_sharing_status(data: &DataDir, config: &NixStoreConfig) -> OwnStoreStatus {
+pub fn saved_sharing_status(data: &DataDir, config: &NixStoreConfig) -> StoreOfferStatus {
     let switch = SharingSwitch::open(data.sharing(), config);
-    OwnStoreStatus {
+    StoreOfferStatus {
         state: switch.state(),
         builds: switch.shares_builds(),
-        ..OwnStoreStatus::default()
+        ..StoreOfferStatus::default()
     }
 }
 

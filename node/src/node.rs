@@ -25,7 +25,7 @@ use crate::config::data_dir::{DataDir, DataDirLock};
 use crate::config::{Config, StoreConfig, UnixSocketSetting};
 use crate::http::serve::serve;
 use crate::http::state::HttpServer;
-use crate::http::{ListenerHandler, SocketKind, tls};
+use crate::http::{HttpEndpoint, SocketKind, tls};
 use crate::jobs;
 use crate::local_node::LocalNode;
 use crate::node::listeners::{ListenAddress, ListenRetrier, ListenerBinding, SocketPath};
@@ -36,7 +36,7 @@ use crate::service::members::membership::resume;
 use crate::service::prerequisites::{UnmetPrerequisite, unmet_prerequisites};
 use crate::service::push::session_reaper::SessionReaper;
 use crate::service::status::stalls::LogStallWatcher;
-use crate::sys::file::{FileError, FileMode, overwrite_file, remove_file, replace_file};
+use crate::sys::file::{FileError, FileSecrecy, overwrite_file, remove_file, replace_file};
 use crate::sys::log::chain;
 use crate::sys::task::{TaskSet, blocking};
 use crate::sys::worker::WorkerSet;
@@ -143,7 +143,7 @@ impl Node {
         let membership = services.membership.lock().await;
         services.set_starting();
         let server = HttpServer::new(&services);
-        let endpoint = |socket, tls| ListenerHandler::new(&server, socket, tls);
+        let endpoint = |socket, tls| HttpEndpoint::new(&server, socket, tls);
         let local = Arc::clone(&services.local);
         let address = tcp.address;
         // Local clients send the admin token to the address in this file, so the port must be ours first.
@@ -257,7 +257,7 @@ impl Node {
     fn serve<A: ListenAddress>(
         &mut self,
         binding: ListenerBinding<A>,
-        endpoint: ListenerHandler,
+        endpoint: HttpEndpoint,
         connections_max: usize,
         on_open: impl FnOnce() + Send + 'static,
     ) {
@@ -284,7 +284,7 @@ impl Node {
         if self.data.served().exists() {
             return;
         }
-        if let Err(error) = replace_file(&self.data.served(), "", FileMode::Public) {
+        if let Err(error) = replace_file(&self.data.served(), "", FileSecrecy::Public) {
             tracing::warn!(
                 cause = chain(&error),
                 "write served marker: the next start will be treated as the first"
@@ -296,7 +296,7 @@ impl Node {
 fn write_address(local: &LocalNode, address: SocketAddr) {
     let path = local.data.address();
     let text = format!("{address}\n");
-    let replaced = local.write_with_reserve(|| replace_file(&path, &text, FileMode::Public));
+    let replaced = local.write_with_reserve(|| replace_file(&path, &text, FileSecrecy::Public));
     // On a full disk, replacing may fail even with the store's emergency space. Overwriting in place needs no space.
     if let Err(error) = replaced
         && overwrite_file(&path, &text).is_err()

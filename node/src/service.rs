@@ -36,7 +36,7 @@ use crate::fetch::download::Downloads;
 use crate::fetch::resolve::PathResolver;
 use crate::fetch::source::upstream::UpstreamSource;
 use crate::jobs::bucket::check::BucketChecker;
-use crate::jobs::state::JobContext;
+use crate::jobs::context::JobContext;
 use crate::local_node::LocalNode;
 use crate::metrics::Metrics;
 use crate::service::cluster::Cluster;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use attic_p2p::bulk::BulkStream;
 use attic_p2p::ids::ManifestId;
-use attic_p2p::wire::SectionAvailability;
+use attic_p2p::wire::HeldSections;
 use attic_store::Store;
 use futures::future::{BoxFuture, join};
 use tokio::time::Instant;
@@ -132,7 +132,7 @@ async fn chunks_that_may_not_be_reused_are_refetched() {
         .unwrap();
     let have = handle.available_sections();
     assert!(
-        matches!(&have, SectionAvailability::Partial(have) if have.is_empty()),
+        matches!(&have, HeldSections::Partial(have) if have.is_empty()),
         "{have:?}"
     );
     assert_eq!(handle.frame(0).unwrap(), None);

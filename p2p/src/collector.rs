@@ -33,7 +33,7 @@
 //! Each condemnation in this chain is later than the previous one, so the chain has no cycle, and ends at a reference
 //! that loses nothing. A durable record thus keeps its data, even if no writer has ever checked that last reference.
 //!
-//! [`ReferenceIndex`] maps records to packs, and a [`CollectionPlan`] selects the packs to delete. Safety does not
+//! [`PackReferenceIndex`] maps records to packs, and a [`CollectionPlan`] selects the packs to delete. Safety does not
 //! depend on the plan being correct or current.
 //!
 //! # Versions
@@ -55,10 +55,10 @@ use crate::journal::{Condemnations, condemnations_key, parse_condemnations_key};
 pub use crate::collector::condemnation_reader::BadCondemnation;
 
 pub use crate::collector::plan::{
-    AbortReason, ClockReadings, CollectionPlan, KeepReason, ListedPack, PackState, PlanInput,
-    PlanTotals, RepackReason, SafetyLimits,
+    ClockReadings, CollectionPlan, KeepReason, ListedPack, PackState, PlanInput, PlanTotals,
+    RepackReason, SafetyLimits, StopReason,
 };
-pub use crate::collector::references::{ReferenceIndex, ReferenceOverflow};
+pub use crate::collector::references::{PackReferenceIndex, ReferenceOverflow};
 pub use crate::collector::writer::{
     CheckPacksStep, DurabilityResult, DurabilityStateMachine, ListCondemnationKeysStep,
     ReadCondemnedPacksStep, WriteReferencesStep,
@@ -233,7 +233,7 @@ impl ReadJournalsStep {
     /// cover all journals, from listings started after the version was written.
     pub fn read(
         self,
-        references: &ReferenceIndex,
+        references: &PackReferenceIndex,
         liveness: impl FnMut(&RecordId) -> RecordLiveness,
     ) -> Collector {
         let dependencies = references.dependencies(&self.sets, liveness);

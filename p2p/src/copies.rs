@@ -19,11 +19,11 @@ pub use crate::copies::cache_members::{
 pub use crate::copies::capacity::StorageCapacity;
 pub use crate::copies::plan::{PathAction, plan, should_request_copies};
 pub use crate::copies::request::{EvaluatedKeepRequest, KeepStep, LocalCopyState};
-pub use crate::copies::search::{KeepReply, PromiseSearch, SearchReason};
+pub use crate::copies::search::{KeepReply, PromiseSearch, SearchGoal};
 pub use crate::copies::shortfall::ShortfallReasons;
 pub use crate::copies::state::{
     LogSyncState, PathMismatch, PathPlanInputs, PlanTrigger, RejoinedPathOrigin, ReplacedVersion,
-    StoredPath, SweepDepth, WinningVersionAvailability,
+    RivalAvailability, StoredPath, SweepDepth,
 };
 
 mod cache_members; // The members that may keep a cache's paths, and their promises.

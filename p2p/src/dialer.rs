@@ -77,7 +77,7 @@ const UNVERIFIED_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How an address became known, the most authoritative origin first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum AddressSource {
+pub(crate) enum AddressOrigin {
     /// From the configuration. Never evicted or forgotten.
     Configured,
     /// From the ticket with which this node joins. Never evicted.
@@ -138,7 +138,7 @@ struct DialEntry {
     /// Oldest first.
     addresses: Vec<Multiaddr>,
     /// The most authoritative origin among the addresses.
-    origin: AddressSource,
+    origin: AddressOrigin,
     state: DialState,
     /// Attempts in a row that failed.
     failures: u32,
@@ -185,7 +185,7 @@ impl Dialer {
         let is_former =
             |node| self.list.members.contains_key(&node) && !list.members.contains_key(&node);
         self.targets.retain(|target, entry| {
-            entry.origin == AddressSource::Configured || !target.node().is_some_and(is_former)
+            entry.origin == AddressOrigin::Configured || !target.node().is_some_and(is_former)
         });
         self.list = list;
     }
@@ -201,7 +201,7 @@ impl Dialer {
                 DialTarget::Node(_) | DialTarget::Address(_) => return true,
             };
             entry.failures < failures_max
-                || entry.origin == AddressSource::Configured
+                || entry.origin == AddressOrigin::Configured
                 || entry.is_relayed
                 || is_neighbour(node)
         });
@@ -210,7 +210,7 @@ impl Dialer {
     /// Adds an address. A trailing `/p2p` identifies its node. Of an address through a relay, only the relay is added.
     ///
     /// Ignores this node's own addresses, overlong addresses and undialable addresses (no TCP port, unspecified IP).
-    pub(crate) fn add(&mut self, now: Instant, address: &Multiaddr, origin: AddressSource) {
+    pub(crate) fn add(&mut self, now: Instant, address: &Multiaddr, origin: AddressOrigin) {
         if let Some((node, address)) = split(&first_hop(address)) {
             self.add_bare(now, node, address, origin);
         }
@@ -222,7 +222,7 @@ impl Dialer {
         now: Instant,
         node: Option<NodeId>,
         address: Multiaddr,
-        origin: AddressSource,
+        origin: AddressOrigin,
     ) {
         if node == Some(self.me) || !is_dialable(&address) {
             return;
@@ -231,7 +231,7 @@ impl Dialer {
         if let Some(entry) = self.targets.get_mut(&target) {
             if entry.addresses.contains(&address) {
                 entry.origin = entry.origin.min(origin);
-                if origin == AddressSource::Discovered {
+                if origin == AddressOrigin::Discovered {
                     let first = self.first_dial(now, &target, origin);
                     if let Some(entry) = self.targets.get_mut(&target) {
                         entry.dial_by(first);
@@ -239,7 +239,7 @@ impl Dialer {
                 }
                 return;
             }
-            if origin == AddressSource::Reported && entry.addresses.len() == ADDRESSES_MAX {
+            if origin == AddressOrigin::Reported && entry.addresses.len() == ADDRESSES_MAX {
                 return;
             }
         } else if !self.make_capacity(now, origin) {
@@ -423,9 +423,9 @@ impl Dialer {
     }
 
     /// All known addresses, in the form that [`Dialer::add`] takes. Unverified ones are returned as `Remembered`.
-    pub(crate) fn known_addresses(&self) -> impl Iterator<Item = (Multiaddr, AddressSource)> {
+    pub(crate) fn known_addresses(&self) -> impl Iterator<Item = (Multiaddr, AddressOrigin)> {
         self.targets.iter().flat_map(|(target, entry)| {
-            let origin = entry.origin.min(AddressSource::Remembered);
+            let origin = entry.origin.min(AddressOrigin::Remembered);
             (entry.addresses.iter()).map(move |address| (join(target.node(), address), origin))
         })
     }
@@ -456,7 +456,7 @@ impl Dialer {
         let (first, max) = match ago.and_then(of_lost) {
             _ if refused => (BACKOFF_REFUSED, BACKOFF_MAX),
             _ if entry.is_relayed => (BACKOFF_FIRST, BACKOFF_RELAYED_MAX),
-            None if entry.origin <= AddressSource::Ticket
+            None if entry.origin <= AddressOrigin::Ticket
                 && entry.lost.is_none()
                 && entry.is_public() =>
             {
@@ -472,11 +472,11 @@ impl Dialer {
     }
 
     /// Evicts a target if the table is full. Returns `false` if an address of this origin may not evict any.
-    fn make_capacity(&mut self, now: Instant, origin: AddressSource) -> bool {
+    fn make_capacity(&mut self, now: Instant, origin: AddressOrigin) -> bool {
         if self.targets.len() < TARGETS_MAX {
             return true;
         }
-        let is_verified = origin <= AddressSource::Remembered;
+        let is_verified = origin <= AddressOrigin::Remembered;
         let is_unused = |target: &DialTarget| {
             target.node().is_some_and(|node| {
                 !self.needs_connection(now, &node) && !self.list.addresses(&node).is_empty()
@@ -484,7 +484,7 @@ impl Dialer {
         };
         let worst = (self.targets.iter())
             .filter(|(_, entry)| {
-                entry.origin > AddressSource::Ticket && matches!(entry.state, DialState::Waiting(_))
+                entry.origin > AddressOrigin::Ticket && matches!(entry.state, DialState::Waiting(_))
             })
             // An unverified address only evicts failed targets, or unneeded ones whose addresses the member list has.
             .filter(|(target, entry)| is_verified || entry.failures > 0 || is_unused(target))
@@ -506,11 +506,11 @@ impl Dialer {
     }
 
     /// When to dial an address that has just been added or discovered again.
-    fn first_dial(&mut self, now: Instant, target: &DialTarget, origin: AddressSource) -> Instant {
+    fn first_dial(&mut self, now: Instant, target: &DialTarget, origin: AddressOrigin) -> Instant {
         let soon = now + jitter(self.seed, target, 0, JITTER_MAX);
         match (origin, target) {
-            (AddressSource::Configured | AddressSource::Ticket, _) => now,
-            (AddressSource::Remembered, _) => soon,
+            (AddressOrigin::Configured | AddressOrigin::Ticket, _) => now,
+            (AddressOrigin::Remembered, _) => soon,
             (_, DialTarget::Node(node)) if *node < self.me => {
                 self.next_unverified_slot(now).max(soon + TIE_BREAK_DELAY)
             }
@@ -523,7 +523,7 @@ impl DialEntry {
     /// Whether to dial this target. A node without peers dials all targets, since its member list may be stale.
     fn should_dial(&self, now: Instant, target: &DialTarget, selection: &PeerSelection) -> bool {
         let node = target.node();
-        self.origin == AddressSource::Configured
+        self.origin == AddressOrigin::Configured
             || self.is_relayed
             || selection.peer_count() == 0
             || node.is_none_or(|node| selection.needs_connection(now, &node))
@@ -538,8 +538,8 @@ impl DialEntry {
         DialCommand {
             target: target.clone(),
             addresses: self.addresses.clone(),
-            is_requested: self.origin == AddressSource::Configured
-                || (self.origin == AddressSource::Ticket && self.lost.is_none()),
+            is_requested: self.origin == AddressOrigin::Configured
+                || (self.origin == AddressOrigin::Ticket && self.lost.is_none()),
         }
     }
 

@@ -38,7 +38,7 @@ use crate::ids::{CacheId, ClusterId, NodeId, RecordId};
 use crate::log::{LogError, LogStore};
 use crate::membership::certificate::Certificate;
 use crate::membership::genesis::ClusterGenesis;
-use crate::membership::revocation::{Revocation, RevokeTarget};
+use crate::membership::revocation::{Revocation, RevocationSubject};
 use crate::membership::rights::MemberRights;
 use crate::membership::time::UnixTime;
 use crate::record::{
@@ -49,10 +49,10 @@ use crate::signed::Signed;
 
 pub use crate::directory::author::LogTip;
 pub(crate) use crate::directory::author::{NODES_MAX, log_dependencies};
-pub use crate::directory::changes::{DirectoryEvent, FoldResult};
+pub use crate::directory::changes::{DirectoryChange, FoldResult};
 pub use crate::directory::checkpoint::{LiveRecord, LiveRecords};
 pub use crate::directory::rejection::SegmentRejection;
-pub use crate::directory::repeats::CiRecordsToCopy;
+pub use crate::directory::repeats::RecordsToRepeat;
 
 pub use crate::directory::views::{
     CacheView, PathRetentionInfo, PathStatus, PinView, PushResponsibility, RecordLiveness,
@@ -143,7 +143,7 @@ pub struct Directory {
     /// The keys of `pins`, by cache and name.
     pin_names: BTreeMap<(CacheId, String), BTreeSet<(u32, RecordPosition)>>,
     forks: PermanentStatements<NodeId, ForkProof>,
-    revocations: PermanentStatements<(RevokeTarget, [u8; 32]), Signed<Revocation>>,
+    revocations: PermanentStatements<(RevocationSubject, [u8; 32]), Signed<Revocation>>,
     forgotten: ForgottenJobs,
     /// Set when a new revocation or fork may require taking some or all of a log's records out again.
     has_new_cut: bool,
@@ -343,7 +343,7 @@ impl Directory {
         if self.is_forgotten(node) {
             return Some(0);
         }
-        let revocations = self.revocations_of(RevokeTarget::Node(node));
+        let revocations = self.revocations_of(RevocationSubject::Node(node));
         revocations
             .filter_map(|revocation| revocation.upto_seq)
             .min()

@@ -45,12 +45,12 @@ use attic_store::split_mix::SplitMix64;
 
 use crate::fetch::chunks::ChunkStates;
 use crate::fetch::intents::SectionIntentTable;
-use crate::fetch::rendezvous::CrowdRanking;
+use crate::fetch::rendezvous::RendezvousRanking;
 use crate::fetch::requests::{RequestProgress, RequestTable};
 use crate::fetch::sources::SourceTable;
 use crate::ids::NodeId;
 use crate::peer_stats::{DownloadUrgency, PeerTable};
-use crate::wire::{NarLayout, SectionAvailability, SectionSet};
+use crate::wire::{HeldSections, NarLayout, SectionSet};
 
 pub use event::{
     BanReason, FetchAction, FetchError, FetchEvent, FetchStats, RequestId, SourceTier,
@@ -99,7 +99,7 @@ pub struct FetchScheduler {
     sources: SourceTable,
     requests: RequestTable,
     /// This node's turn in a flash crowd. Its own `progressed_at` tracks the crowd, and times the takeover of sections.
-    rendezvous: CrowdRanking,
+    rendezvous: RendezvousRanking,
     intents: SectionIntentTable,
     random: SplitMix64,
     /// The chunk that the client needs next.
@@ -136,7 +136,7 @@ impl FetchScheduler {
             chunks: ChunkStates::new(layout.clone()),
             sources: SourceTable::new(options.nar, layout.sections()),
             requests: RequestTable::default(),
-            rendezvous: CrowdRanking::new(now),
+            rendezvous: RendezvousRanking::new(now),
             intents: SectionIntentTable::default(),
             random: SplitMix64::new(options.seed),
             layout,
@@ -340,13 +340,11 @@ impl FetchScheduler {
     }
 
     /// The sections that a peer announced; `None` if the peer is no source.
-    fn announced_sections(&self, have: SectionAvailability) -> Option<SectionSet> {
+    fn announced_sections(&self, have: HeldSections) -> Option<SectionSet> {
         match have {
-            SectionAvailability::Complete => Some(SectionSet::full(self.layout.sections())),
-            SectionAvailability::Partial(have) if have.len() == self.layout.sections() => {
-                Some(have)
-            }
-            SectionAvailability::Partial(_) | SectionAvailability::Nothing => None,
+            HeldSections::Complete => Some(SectionSet::full(self.layout.sections())),
+            HeldSections::Partial(have) if have.len() == self.layout.sections() => Some(have),
+            HeldSections::Partial(_) | HeldSections::Nothing => None,
         }
     }
 

@@ -31,8 +31,8 @@ use crate::fetch::WAIT_MAX;
 use crate::ids::NodeId;
 use crate::provider::requester::{PendingResponse, ResponsePart, ServedPeer};
 use crate::wire::{
-    ChunkRange, ChunkedNarId, DeltaBaseOffer, Frame, RequestErrorCode, RequestNumber,
-    RequestPriority, SectionAvailability,
+    ChunkRange, ChunkedNarId, DeltaBaseOffer, Frame, HeldSections, RequestErrorCode, RequestNumber,
+    RequestPriority,
 };
 
 pub use event::{
@@ -318,9 +318,7 @@ impl ProviderScheduler {
         let PendingLookup { peer, req, .. } = lookup;
         match lookup.content {
             // The watch stays, so the peer is told if this node begins to fetch the object.
-            RequestedContent::Have => {
-                self.respond_to_watch(peer, req, SectionAvailability::Nothing)
-            }
+            RequestedContent::Have => self.respond_to_watch(peer, req, HeldSections::Nothing),
             RequestedContent::Manifest
             | RequestedContent::CompleteNar
             | RequestedContent::Chunks { .. } => self.send_not_found(peer, req),

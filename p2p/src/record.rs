@@ -31,7 +31,7 @@ pub use crate::record::contact::{MemberContact, RelayHubReason};
 pub use crate::record::key_history::KeyPeriod;
 pub use crate::record::path::{OriginalPush, PathRecord};
 pub use crate::record::presence::{CopyPolicy, MemberAbilities, MemberPresence};
-pub use crate::record::signature_notes::{AddedPathSignatures, AddedSignatures};
+pub use crate::record::signature_notes::{AddedPathSignatures, SignatureNotes};
 
 mod cache;
 mod contact;
@@ -60,7 +60,7 @@ pub enum Record {
     /// The author no longer stores these NARs.
     Release(Vec<NarTag>),
     /// Paths that clients have read, which postpones their expiry.
-    Touch(PathReads),
+    Touch(TouchRecord),
     /// Pins a path.
     Pin(Pin),
     /// Pins that are withdrawn.
@@ -87,7 +87,7 @@ pub enum Record {
     /// Keeps paths that were removed on request from coming back. Unlike `Remove`, it names paths, and it outlasts it.
     Tombstones(TombstoneRecord),
     /// New signatures for paths that are published already.
-    Notes(AddedSignatures),
+    Notes(SignatureNotes),
     /// The author *promises* to keep these paths until it withdraws. Only such copies count towards the wanted number.
     Promise(PromiseRecord),
     /// The author no longer promises to keep these paths.
@@ -221,7 +221,7 @@ impl TombstoneRecord {
 
 /// Paths of a cache that were read in one hour.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PathReads {
+pub struct TouchRecord {
     /// The cache.
     pub cache: CacheId,
     /// Hours since 1970.
@@ -232,7 +232,7 @@ pub struct PathReads {
 
 /// Names a path among those of its cache: the first 8 bytes of its hash part.
 ///
-/// A [`PathReads`] record applies to all paths with the tag. A collision only delays expiry.
+/// A [`TouchRecord`] record applies to all paths with the tag. A collision only delays expiry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct PathTag([u8; 8]);
 
@@ -422,7 +422,7 @@ fn decode_known(kind: u8, body: &[u8]) -> Option<Record> {
         kind::PATH_PART => Record::PathPart(read(body)?),
         kind::RIGHTS => Record::Rights(Signed::decode(body).ok()?),
         kind::TOMBSTONES => Record::Tombstones(TombstoneRecord::decode(body)?),
-        kind::NOTES => Record::Notes(AddedSignatures::decode(body)?),
+        kind::NOTES => Record::Notes(SignatureNotes::decode(body)?),
         kind::PROMISE => Record::Promise(read(body)?),
         kind::WITHDRAW => Record::Withdraw(read(body)?),
         kind::CONTACT => Record::Contact(MemberContact::decode(body)?),
@@ -524,7 +524,7 @@ mod tests {
         for record in [
             Record::Have(tags.clone()),
             Record::Release(tags),
-            Record::Touch(PathReads {
+            Record::Touch(TouchRecord {
                 cache: CacheId::from_bytes([8; 16]),
                 hour: 480_000,
                 paths: vec![PathTag([1; 8]), PathTag([255; 8])],

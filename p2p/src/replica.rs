@@ -29,7 +29,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::directory::{Directory, DirectoryEvent, FoldResult, RecordUnsealer, SegmentRejection};
+use crate::directory::{Directory, DirectoryChange, FoldResult, RecordUnsealer, SegmentRejection};
 use crate::identity::Identity;
 use crate::ids::NodeId;
 use crate::log::{LogError, LogStore};
@@ -79,7 +79,7 @@ pub struct Replica<L> {
     certificate: Signed<Certificate>,
     directory: Directory,
     log: L,
-    phase: LogWritability,
+    phase: WritePhase,
     /// Whether this node had never caught up with its cluster when it started.
     is_newcomer: bool,
     queue: RecordQueue,
@@ -191,7 +191,7 @@ pub enum ReplicaAction {
         bytes: Bytes,
     },
     /// The directory may have changed.
-    Changed(Vec<DirectoryEvent>),
+    Changed(Vec<DirectoryChange>),
     /// A peer violated the protocol.
     Misbehaved {
         /// The peer.
@@ -247,7 +247,7 @@ impl ReplicaBacklog {
 
 /// Whether this node may write its log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum LogWritability {
+enum WritePhase {
     /// Not yet: peers may have later segments of the log.
     Starting {
         /// When the start timeout began. With `None`, `update_phase` begins it.
@@ -269,7 +269,7 @@ impl<L: LogStore> Replica<L> {
         let mut log = setup.log;
         let last = log.last_seq(me);
         let directory = Directory::load(setup.genesis, setup.unseal, &mut log)?;
-        let phase = LogWritability::Starting {
+        let phase = WritePhase::Starting {
             since: None,
             known_end: last,
             damaged: directory.seq(me) < last,
@@ -300,7 +300,7 @@ impl<L: LogStore> Replica<L> {
 
     /// Makes the log writable at once, in a cluster that was just founded: no peer can have segments of it.
     pub fn start_first_log(&mut self) {
-        self.phase = LogWritability::Running;
+        self.phase = WritePhase::Running;
     }
 
     /// Declares that this node is *joining*: it has never fetched all logs of its cluster. That lasts until it has
@@ -373,7 +373,7 @@ impl<L: LogStore> Replica<L> {
     /// Lasts until one peer has responded, or for three seconds without peers. There is no timeout
     /// if the disk is known to have lost part of the log, or while this node is joining.
     pub fn is_starting(&self) -> bool {
-        matches!(self.phase, LogWritability::Starting { .. })
+        matches!(self.phase, WritePhase::Starting { .. })
     }
 
     /// Whether this node has, at some point since the start, fetched all acceptable segments of a peer.
@@ -383,7 +383,7 @@ impl<L: LogStore> Replica<L> {
 
     /// Whether writing has stopped because this node's log was forked or dropped. The node needs a new identity.
     pub fn is_retired(&self) -> bool {
-        self.phase == LogWritability::Retired
+        self.phase == WritePhase::Retired
     }
 
     /// Whether a segment of `node` was refused because its log is too long.
@@ -411,14 +411,14 @@ impl<L: LogStore> Replica<L> {
     pub fn set_keys(
         &mut self,
         unseal: Arc<dyn RecordUnsealer>,
-    ) -> Result<Vec<DirectoryEvent>, LogError> {
+    ) -> Result<Vec<DirectoryChange>, LogError> {
         self.directory.set_unsealer(unseal, &mut self.log)
     }
 
     /// Does the writing, repairs and syncs that are due, and sets the timer to the earliest of their next deadlines.
     fn run_due_work(&mut self, now: UnixMillis) {
         self.update_phase(now);
-        if self.phase == LogWritability::Running {
+        if self.phase == WritePhase::Running {
             self.publish_uncarried(now);
             self.flush(now);
         } else {
@@ -428,13 +428,11 @@ impl<L: LogStore> Replica<L> {
         self.run_repair(now);
         self.start_sessions(now);
         let write_at = match self.phase {
-            LogWritability::Starting { since, damaged, .. } if !damaged => {
+            WritePhase::Starting { since, damaged, .. } if !damaged => {
                 since.and_then(|since| Some(since.plus(self.start_timeout()?)))
             }
-            LogWritability::Running if self.staged.is_none() => self.queue.due_at(),
-            LogWritability::Starting { .. } | LogWritability::Running | LogWritability::Retired => {
-                None
-            }
+            WritePhase::Running if self.staged.is_none() => self.queue.due_at(),
+            WritePhase::Starting { .. } | WritePhase::Running | WritePhase::Retired => None,
         };
         let repair = self.repair.next_wake(self.sync.has_peers());
         let wakes = [write_at, self.sync.next_wake(), repair];
@@ -449,19 +447,19 @@ impl<L: LogStore> Replica<L> {
     fn update_phase(&mut self, now: UnixMillis) {
         // A node whose log is forked or dropped is no member any more.
         if self.directory.has_forked(self.me) || self.directory.is_forgotten(self.me) {
-            self.phase = LogWritability::Retired;
+            self.phase = WritePhase::Retired;
         }
         let last = self.log.last_seq(self.me);
-        if self.phase == LogWritability::Running && last > self.directory.seq(self.me) {
+        if self.phase == WritePhase::Running && last > self.directory.seq(self.me) {
             // A refold stopped at a damaged segment, so the next number is already taken.
-            self.phase = LogWritability::Starting {
+            self.phase = WritePhase::Starting {
                 since: None,
                 known_end: last,
                 damaged: true,
             };
         }
         let timeout = self.start_timeout();
-        if let LogWritability::Starting {
+        if let WritePhase::Starting {
             since,
             known_end,
             damaged,
@@ -472,7 +470,7 @@ impl<L: LogStore> Replica<L> {
             let waited = timeout.is_some_and(|timeout| now >= since.plus(timeout));
             // Writing is safe once this node has all of its log that a peer knows. The timeout keeps a lone node going.
             if (complete && self.sync.knows_own_tip) || (waited && !*damaged) {
-                self.phase = LogWritability::Running;
+                self.phase = WritePhase::Running;
             }
         }
     }
@@ -491,7 +489,7 @@ impl<L: LogStore> Replica<L> {
     /// if this node's log is *blocked*: its next segment has arrived, but waits for another log.
     fn prolong_start(&mut self, now: UnixMillis, author: NodeId) {
         if (author == self.me || self.is_blocked(self.me))
-            && let LogWritability::Starting { since, .. } = &mut self.phase
+            && let WritePhase::Starting { since, .. } = &mut self.phase
         {
             *since = Some(now);
         }
@@ -501,15 +499,15 @@ impl<L: LogStore> Replica<L> {
     fn record_own_tip(&mut self, now: UnixMillis, seq: u64) {
         let is_ahead = seq > self.directory.seq(self.me);
         match &mut self.phase {
-            LogWritability::Starting { known_end, .. } => *known_end = seq.max(*known_end),
-            LogWritability::Running if is_ahead && !self.has_written => {
-                self.phase = LogWritability::Starting {
+            WritePhase::Starting { known_end, .. } => *known_end = seq.max(*known_end),
+            WritePhase::Running if is_ahead && !self.has_written => {
+                self.phase = WritePhase::Starting {
                     since: Some(now),
                     known_end: seq,
                     damaged: false,
                 };
             }
-            LogWritability::Running | LogWritability::Retired => {}
+            WritePhase::Running | WritePhase::Retired => {}
         }
     }
 
@@ -518,8 +516,7 @@ impl<L: LogStore> Replica<L> {
     fn publish(&mut self, now: UnixMillis, records: Vec<Record>) -> bool {
         let mut rejected = Vec::new();
         for record in records {
-            let has_capacity =
-                self.phase != LogWritability::Retired && self.has_capacity_for(&record);
+            let has_capacity = self.phase != WritePhase::Retired && self.has_capacity_for(&record);
             if !has_capacity || !self.directory.may_publish(self.me, &record) {
                 rejected.push(record);
                 continue;
@@ -650,7 +647,7 @@ impl<L: LogStore> Replica<L> {
         segment.verify()?;
         let author = segment.head().node;
         let is_fork = matches!(checked, Err(SegmentRejection::Fork(_)));
-        if author == self.me && self.phase == LogWritability::Running && !is_fork {
+        if author == self.me && self.phase == WritePhase::Running && !is_fork {
             // Once this node is writing, only it may append to its log.
             return Err(SegmentRejection::Duplicate);
         }

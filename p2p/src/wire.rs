@@ -15,7 +15,7 @@
 //! |---|---|---|---|
 //! | 1 | [`StreamHello`] | both, once, first | protocol `u16`, capabilities `u32`, window `u32`, cluster 16 |
 //! | 2 | [`Frame::HaveQuery`] | requester | object |
-//! | 3 | [`Frame::Have`] | responder | [`SectionAvailability`] |
+//! | 3 | [`Frame::Have`] | responder | [`HeldSections`] |
 //! | 4 | [`Frame::HaveDelta`] | responder | sections, `u32` each |
 //! | 5 | [`Frame::Get`] | requester | object, priority `u8`, deadline `u32` ms, ranges (`u32`, `u32`) |
 //! | 6 | [`Frame::GetMany`] | requester | objects |
@@ -50,9 +50,9 @@ pub use credit::{CREDIT_WINDOW, PendingCreditCounter};
 pub use decoder::WireDecoder;
 pub use encode::EncodedFrame;
 pub use frame::{
-    ChunkRange, ChunkedNarId, DELTA_MAX, DeltaBaseId, DeltaBaseOffer, Frame, FrameDecodeError,
-    HEADER_LEN, MANIFEST_LEN_MAX, MANIFEST_PART_LEN_MAX, OBJECTS_MAX, OTHERS_MAX, PAYLOAD_LEN_MAX,
-    PROTOCOL, RANGES_MAX, REGIONS_MAX, RequestErrorCode, RequestNumber, RequestPriority,
-    SectionAvailability, StreamHello,
+    ChunkRange, ChunkedNarId, DELTA_MAX, DeltaBaseName, DeltaBaseOffer, Frame, FrameDecodeError,
+    HEADER_LEN, HeldSections, MANIFEST_LEN_MAX, MANIFEST_PART_LEN_MAX, OBJECTS_MAX, OTHERS_MAX,
+    PAYLOAD_LEN_MAX, PROTOCOL, RANGES_MAX, REGIONS_MAX, RequestErrorCode, RequestNumber,
+    RequestPriority, StreamHello,
 };
 pub use sections::{LayoutError, NarLayout, SECTION_LEN_MAX, SECTION_LEN_MIN, SectionSet};

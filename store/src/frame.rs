@@ -3,7 +3,7 @@
 //! A frame is exactly one zstd frame that decodes to exactly one chunk. Each carries its own length and no dictionary,
 //! so frames laid end to end are a valid `.nar.zst`: a node serves a NAR by concatenating what it stores.
 //!
-//! Frames are deterministic. [`FrameFormatVersion`] pins the compressor's level and flags, and `Cargo.lock` its
+//! Frames are deterministic. [`FrameCodec`] pins the compressor's level and flags, and `Cargo.lock` its
 //! version, so every node turns a chunk into the same bytes and a download begun at one node can be resumed at another.
 //! A golden vector in the tests fails when an update would change the bytes.
 
@@ -18,15 +18,15 @@ use crate::chunker::CHUNK_LEN_MAX;
 /// The versioned rule that turns a chunk into its frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[repr(u8)]
-pub enum FrameFormatVersion {
+pub enum FrameCodec {
     /// zstd level 2 with the content size and without checksum; a chunk that shrinks by less than
     /// 1/32 is kept as raw blocks, which decode at memory speed.
     V1 = 1,
 }
 
-impl FrameFormatVersion {
+impl FrameCodec {
     /// The codec new frames are made with.
-    pub const CURRENT: FrameFormatVersion = FrameFormatVersion::V1;
+    pub const CURRENT: FrameCodec = FrameCodec::V1;
 
     /// Decodes a stored codec byte. `None` if unknown.
     pub fn from_byte(byte: u8) -> Option<Self> {
@@ -63,7 +63,7 @@ pub struct FrameEncoder {
 }
 
 impl FrameEncoder {
-    /// An encoder for [`FrameFormatVersion::CURRENT`].
+    /// An encoder for [`FrameCodec::CURRENT`].
     pub fn new() -> Self {
         Self::with_level(V1_LEVEL)
     }
@@ -203,7 +203,7 @@ pub(crate) fn check_frame(frame: &[u8], raw_len: usize) -> Result<(), FrameError
 }
 
 /// Whether a frame declares `raw_len` as its content size and is in zstd's single-segment mode, like those of
-/// [`FrameFormatVersion::V1`]. A client then needs no more memory than that to decode it.
+/// [`FrameCodec::V1`]. A client then needs no more memory than that to decode it.
 pub fn declares_len(frame: &[u8], raw_len: u32) -> bool {
     // The header's flags follow the four bytes of magic.
     let flags = frame.get(4).copied().unwrap_or(0);
@@ -287,7 +287,7 @@ mod tests {
         }
     }
 
-    /// One input, one frame, on every machine. A change here is a change of the format and needs a new [`FrameFormatVersion`].
+    /// One input, one frame, on every machine. A change here is a change of the format and needs a new [`FrameCodec`].
     #[test]
     fn same_chunk_gives_the_same_frame_bytes_everywhere() {
         let text: Vec<u8> = (0u32..20_000)

@@ -34,15 +34,15 @@ use crate::manifest::Manifest;
 use crate::pack::FooterEntry;
 use crate::pack_id::PackId;
 use crate::record::{
-    BlobRow, ManifestRecordBody, MetadataChange, MetadataRow, PathRow, Pin, UploadName,
+    BlobRow, ImportedManifest, MetadataChange, MetadataRow, PathRow, Pin, UploadName,
 };
 use crate::store_path::{StorePath, StorePathHash};
 
 pub use families::FAMILY_NAR_LEN_MIN;
-use families::{DeltaBaseScanState, DeltaBaseTable};
+use families::{DeltaBaseScanState, FamilyTable};
 use panics::catch_panic;
 use reserve::IndexDiskReserve;
-use seal::{IndexChecksumGuard, IndexChecksumStatus};
+use seal::{IndexChecksumStatus, IndexSealGuard};
 pub use summary::CacheTotals;
 use summary::{CacheSummary, CacheSummaryTable, PathWithFileSize};
 
@@ -71,7 +71,7 @@ pub struct NarRow {
 impl NarRow {
     pub(crate) fn new(
         manifest: &Manifest,
-        imported: &ManifestRecordBody<'_>,
+        imported: &ImportedManifest<'_>,
         pack: PackId,
         entry: &FooterEntry,
     ) -> Self {
@@ -113,7 +113,7 @@ impl SeqRange {
 }
 
 #[derive(Serialize, Deserialize)]
-struct SequencedRow<T> {
+struct NumberedRow<T> {
     seq: u64,
     row: T,
 }
@@ -142,11 +142,11 @@ pub(crate) struct StoreIndex {
     pub(crate) was_sealed: bool,
     reserve: IndexDiskReserve,
     /// Writes a checksum of the files when dropped. It must be declared after the database, which is then closed first.
-    _seal: IndexChecksumGuard,
+    _seal: IndexSealGuard,
     /// The *summary* of each cache: its running totals and the referrers of its paths, kept in memory.
     summaries: CacheSummaryTable,
     /// The newest paths of each *family* (the versions of one package). Transfers may send differences from them.
-    families: Mutex<DeltaBaseTable>,
+    families: Mutex<FamilyTable>,
 }
 
 impl Drop for StoreIndex {
@@ -164,8 +164,8 @@ impl StoreIndex {
     /// **Errors**: [`StoreError::IndexDamaged`], [`StoreError::IndexRow`] or [`StoreError::Index`];
     /// unless it [is in use](is_in_use), the caller may delete `dir` and rebuild.
     pub(crate) fn open(dir: &Path, reserve: u64) -> Result<Self> {
-        let seal = IndexChecksumGuard::read(dir);
-        let seal_status = IndexChecksumGuard::check_and_remove(dir);
+        let seal = IndexSealGuard::read(dir);
+        let seal_status = IndexSealGuard::check_and_remove(dir);
         if seal_status == IndexChecksumStatus::Changed {
             let why = "its files changed since they were closed";
             return Err(StoreError::IndexDamaged(why.to_owned()));
@@ -200,7 +200,7 @@ impl StoreIndex {
             replacing_nar: Mutex::default(),
             was_sealed: seal.is_some(),
             reserve: IndexDiskReserve::open(dir.join("db"), reserve)?,
-            _seal: IndexChecksumGuard::new(dir),
+            _seal: IndexSealGuard::new(dir),
             summaries: CacheSummaryTable::open(dir, seal),
             families: Mutex::default(),
         })
@@ -296,7 +296,7 @@ impl StoreIndex {
             self.paths_by_nar.remove(keys::path_by_nar(old))?;
         }
         self.replace_path(&path.cache, hash, old.as_ref(), Some(path), || {
-            let row = encode(&SequencedRow { seq, row: path });
+            let row = encode(&NumberedRow { seq, row: path });
             self.paths.insert(key, row)?;
             Ok(())
         })?;
@@ -435,7 +435,7 @@ impl StoreIndex {
         self.scan_page(&mut self.families.lock())
     }
 
-    fn scan_page(&self, families: &mut DeltaBaseTable) -> Result<bool> {
+    fn scan_page(&self, families: &mut FamilyTable) -> Result<bool> {
         let DeltaBaseScanState::From(from) = families.scan.clone() else {
             return Ok(false);
         };
@@ -519,7 +519,7 @@ impl StoreIndex {
         row: &T,
     ) -> Result<()> {
         if self.is_newest(tree, kind, cache, &key, seq)? {
-            tree.insert(key, encode(&SequencedRow { seq, row }))?;
+            tree.insert(key, encode(&NumberedRow { seq, row }))?;
         }
         Ok(())
     }
@@ -644,7 +644,7 @@ impl StoreIndex {
     /// Like [`all_paths`](Self::all_paths), with the sequence numbers of their rows.
     pub(crate) fn numbered_paths(&self) -> impl Iterator<Item = Result<(PathRow, u64)>> {
         self.paths.iter().map(|row| {
-            let SequencedRow { seq, row } = decode(&row?.1, "path")?;
+            let NumberedRow { seq, row } = decode(&row?.1, "path")?;
             Ok((row, seq))
         })
     }
@@ -720,7 +720,7 @@ impl StoreIndex {
     fn pins_with_prefix(&self, prefix: Vec<u8>) -> Result<Vec<Pin>> {
         let rows = self.pins.scan_prefix(prefix);
         let numbered = rows.map(|row| decode(&row?.1, "pin"));
-        let mut pins: Vec<SequencedRow<Pin>> = numbered.collect::<Result<_>>()?;
+        let mut pins: Vec<NumberedRow<Pin>> = numbered.collect::<Result<_>>()?;
         // Pins from other members arrive in any order, so the creation time decides before the sequence number.
         pins.sort_by(|a, b| {
             let newest_first = (b.row.created_at, b.seq).cmp(&(a.row.created_at, a.seq));
@@ -913,7 +913,7 @@ fn decode<T: DeserializeOwned>(bytes: &[u8], kind: &'static str) -> Result<T> {
 }
 
 fn decode_row<T: DeserializeOwned>(bytes: &[u8], kind: &'static str) -> Result<T> {
-    decode(bytes, kind).map(|numbered: SequencedRow<T>| numbered.row)
+    decode(bytes, kind).map(|numbered: NumberedRow<T>| numbered.row)
 }
 
 fn decode_key<const N: usize>(key: &[u8], kind: &'static str) -> Result<[u8; N]> {

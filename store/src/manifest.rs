@@ -10,7 +10,7 @@
 //! |---|---|---|
 //! | 0 | 4 | magic `AMF1` |
 //! | 4 | 1 | [`ChunkerParams`] |
-//! | 5 | 1 | [`FrameFormatVersion`] |
+//! | 5 | 1 | [`FrameCodec`] |
 //! | 6 | 2 | zero |
 //! | 8 | 32 | NarHash |
 //! | 40 | 8 | NAR bytes |
@@ -31,7 +31,7 @@ use thiserror::Error;
 
 use crate::chunker::{CHUNK_LEN_MAX, ChunkerParams};
 use crate::fields::{array_at, u32_at, u64_at};
-use crate::frame::{FrameFormatVersion, frame_len_max};
+use crate::frame::{FrameCodec, frame_len_max};
 use crate::hash::{ChunkId, FileHash, NarHash};
 
 /// The most chunks a NAR can have: 256 GiB at the average chunk length.
@@ -57,7 +57,7 @@ pub struct ManifestEntry {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Manifest {
     params: ChunkerParams,
-    codec: FrameFormatVersion,
+    codec: FrameCodec,
     nar_hash: NarHash,
     nar_size: u64,
     file_hash: FileHash,
@@ -104,7 +104,7 @@ impl Manifest {
         }
         Ok(Self {
             params: ChunkerParams::CURRENT,
-            codec: FrameFormatVersion::CURRENT,
+            codec: FrameCodec::CURRENT,
             nar_hash,
             nar_size: chunks.iter().map(|entry| u64::from(entry.raw_len)).sum(),
             file_hash,
@@ -179,7 +179,7 @@ impl Manifest {
             .filter(|(head, _)| head[6..8] == [0, 0] && head[96..] == [0; 32])
             .ok_or(ManifestError::Version)?;
         let params = ChunkerParams::from_byte(head[4]).ok_or(ManifestError::Version)?;
-        let codec = FrameFormatVersion::from_byte(head[5]).ok_or(ManifestError::Version)?;
+        let codec = FrameCodec::from_byte(head[5]).ok_or(ManifestError::Version)?;
         let chunks = u32_at(head, 88) as usize;
         let listing = u32_at(head, 92) as usize;
         if chunks.max(listing) > CHUNKS_MAX {

@@ -22,7 +22,7 @@ use crate::lease::Lease;
 use crate::locator::ChunkLocation;
 use crate::manifest::{Manifest, ManifestEntry};
 use crate::pack::FooterEntry;
-use crate::record::{HEADER_LEN, ManifestRecordBody, PackSalt, RecordHeader, RecordKind};
+use crate::record::{HEADER_LEN, ImportedManifest, PackSalt, RecordHeader, RecordKind};
 use crate::store::Store;
 use crate::store::inner::{COPIES_MAX, StoreInner};
 use crate::store::located_nar::{LocatedNar, record_end};
@@ -384,7 +384,7 @@ impl StoreInner {
             return Ok(None);
         };
         let record = pack.read_record(&at)?;
-        let manifest = record.and_then(|(_, body)| Some(ManifestRecordBody::decode_full(&body)?.1));
+        let manifest = record.and_then(|(_, body)| Some(ImportedManifest::decode_full(&body)?.1));
         Ok(manifest.filter(|manifest| manifest.nar_hash() == hash))
     }
 

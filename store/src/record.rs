@@ -46,7 +46,7 @@ pub const BODY_LEN_MAX: usize = 128 << 20;
 pub enum RecordKind {
     /// A frame; the key is its [`ChunkId`].
     Chunk = 1,
-    /// A [`ManifestRecordBody`]; the key is the NarHash.
+    /// A [`ImportedManifest`]; the key is the NarHash.
     Manifest = 2,
     /// A [`MetadataRow`]; the key is zero.
     MetadataRow = 3,
@@ -151,7 +151,7 @@ impl RecordHeader {
 ///
 /// **Shape**: sequence number (8 bytes, little endian), import time (8 bytes), encoded [`Manifest`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ManifestRecordBody<'a> {
+pub struct ImportedManifest<'a> {
     /// Orders this import among all rows of the store.
     pub seq: u64,
     /// When the NAR was imported, in seconds since 1970.
@@ -160,7 +160,7 @@ pub struct ManifestRecordBody<'a> {
     pub manifest: &'a [u8],
 }
 
-impl<'a> ManifestRecordBody<'a> {
+impl<'a> ImportedManifest<'a> {
     /// The body's bytes.
     pub fn encode(&self) -> Vec<u8> {
         let numbers = [self.seq, self.imported_at].map(u64::to_le_bytes);
@@ -168,8 +168,8 @@ impl<'a> ManifestRecordBody<'a> {
     }
 
     /// Reads a body; `None` if it is too short.
-    pub fn decode(body: &'a [u8]) -> Option<ManifestRecordBody<'a>> {
-        body.get(16..).map(|manifest| ManifestRecordBody {
+    pub fn decode(body: &'a [u8]) -> Option<ImportedManifest<'a>> {
+        body.get(16..).map(|manifest| ImportedManifest {
             seq: u64_at(body, 0),
             imported_at: u64_at(body, 8),
             manifest,
@@ -177,8 +177,8 @@ impl<'a> ManifestRecordBody<'a> {
     }
 
     /// Reads a body and its manifest; `None` if either is invalid.
-    pub fn decode_full(body: &'a [u8]) -> Option<(ManifestRecordBody<'a>, Manifest)> {
-        let imported = ManifestRecordBody::decode(body)?;
+    pub fn decode_full(body: &'a [u8]) -> Option<(ImportedManifest<'a>, Manifest)> {
+        let imported = ImportedManifest::decode(body)?;
         let manifest = Manifest::decode(imported.manifest).ok()?;
         Some((imported, manifest))
     }
@@ -474,13 +474,13 @@ mod tests {
 
     #[test]
     fn imported_manifests_round_trip() {
-        let body = ManifestRecordBody {
+        let body = ImportedManifest {
             seq: 3,
             imported_at: 4,
             manifest: b"abc",
         };
-        assert_eq!(ManifestRecordBody::decode(&body.encode()), Some(body));
-        assert_eq!(ManifestRecordBody::decode(&[0; 15]), None);
+        assert_eq!(ImportedManifest::decode(&body.encode()), Some(body));
+        assert_eq!(ImportedManifest::decode(&[0; 15]), None);
     }
 
     proptest! {

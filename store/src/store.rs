@@ -27,8 +27,8 @@ use crate::store::located_nar::LocatedNarCache;
 use crate::store::open_index::{ReopenableIndex, remove_dir};
 use crate::store::options::StoreOptions;
 use crate::store::sequence::SequenceAllocator;
-use crate::store::size::DiskUsageCounters;
-use crate::store::timeline::ClockHistory;
+use crate::store::size::SizeCounters;
+use crate::store::timeline::ClockTimeline;
 
 pub(crate) mod append; // Appends records to packs.
 mod attachments; // Ties build logs and the like to paths.
@@ -87,14 +87,14 @@ impl Store {
             withheld: RwLock::default(),
             losses: AtomicU64::new(0),
             seq: SequenceAllocator::open(dir)?,
-            timeline: ClockHistory::open(dir),
+            timeline: ClockTimeline::open(dir),
             commits: CommitQueue::default(),
             guard: OnceLock::new(),
             touches: Mutex::default(),
             publishing: RwLock::default(),
             housekeeping: Mutex::default(),
             collect_progress: Mutex::default(),
-            size: DiskUsageCounters::default(),
+            size: SizeCounters::default(),
             evicted: RecentEvictions::load(dir),
             emergency_space,
             options,

@@ -13,7 +13,7 @@ use crate::hash::{ChunkId, NarHash};
 use crate::index::NarRow;
 use crate::pack::scan::read_contents;
 use crate::pack::{FooterEntry, PackFile};
-use crate::record::{ManifestRecordBody, MetadataRow, PathRow, RecordKind};
+use crate::record::{ImportedManifest, MetadataRow, PathRow, RecordKind};
 use crate::sha256::Sha256;
 use crate::store::Store;
 use crate::store::inner::{StoreInner, footer_entry};
@@ -90,7 +90,7 @@ impl Store {
         let total = (packs.len() + nars.len()) as u64;
         let mut at = VerifyProgress { done: 0, total };
         let mut report = VerifyReport::default();
-        let mut scan = PackVerifyFindings::default();
+        let mut scan = PackScanResult::default();
         for pack in packs.keys() {
             if let Some(file) = store.packs.file(*pack)? {
                 store.verify_pack(&file, &mut scan, &mut report)?;
@@ -163,7 +163,7 @@ impl StoreInner {
     fn verify_pack(
         &self,
         pack: &Arc<PackFile>,
-        scan: &mut PackVerifyFindings,
+        scan: &mut PackScanResult,
         report: &mut VerifyReport,
     ) -> Result<()> {
         let mut decoder = FrameDecoder::new();
@@ -188,7 +188,7 @@ impl StoreInner {
     /// Counts damaged records by whether something needs them.
     ///
     /// A damaged row's number is unreadable, so all such rows count as needed if the index has a row that no pack has.
-    fn assess_damage(&self, scan: &PackVerifyFindings, report: &mut VerifyReport) -> Result<()> {
+    fn assess_damage(&self, scan: &PackScanResult, report: &mut VerifyReport) -> Result<()> {
         if scan.damaged.is_empty() {
             return Ok(());
         }
@@ -209,7 +209,7 @@ impl StoreInner {
 
     /// Writes the rows that survive only in the index to a pack, then rewrites damaged packs without their bad records.
     /// Skips packs that an upload or download is using.
-    fn drop_damaged_records(&self, scan: &PackVerifyFindings) -> Result<()> {
+    fn drop_damaged_records(&self, scan: &PackScanResult) -> Result<()> {
         if scan.damaged.is_empty() {
             return Ok(());
         }
@@ -274,7 +274,7 @@ impl StoreInner {
 }
 
 #[derive(Default)]
-struct PackVerifyFindings {
+struct PackScanResult {
     damaged: Vec<(Arc<PackFile>, FooterEntry)>,
     /// Sequence numbers of the intact rows.
     rows: HashSet<u64>,
@@ -289,7 +289,7 @@ fn is_intact(pack: &PackFile, entry: &FooterEntry, decoder: &mut FrameDecoder) -
         RecordKind::Chunk => decoder
             .decode(&body, entry.raw_len as usize)
             .is_ok_and(|chunk| ChunkId::of(&chunk).as_bytes() == &entry.key),
-        RecordKind::Manifest => ManifestRecordBody::decode_full(&body)
+        RecordKind::Manifest => ImportedManifest::decode_full(&body)
             .is_some_and(|(_, manifest)| manifest.nar_hash().as_bytes() == &entry.key),
         RecordKind::MetadataRow => MetadataRow::decode(&body).is_some(),
         RecordKind::Footer => false,

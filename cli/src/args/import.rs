@@ -40,7 +40,7 @@ pub(crate) struct ImportAtticArgs {
     #[arg(long = "cache", value_name = "NAME", num_args = 1..)]
     pub(crate) caches: Vec<CacheName>,
     #[command(flatten)]
-    pub(crate) how: ImportOptions,
+    pub(crate) options: ImportOptions,
 }
 
 #[derive(Args, Debug)]
@@ -58,7 +58,7 @@ pub(crate) struct ImportNixCacheArgs {
     #[arg(long, value_name = "KEY", value_parser = public_key)]
     pub(crate) signed_by: Vec<PublicKey>,
     #[command(flatten)]
-    pub(crate) how: ImportOptions,
+    pub(crate) options: ImportOptions,
 }
 
 /// Options shared by both import commands.

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use attic_node_core::api::CacheView;
 use attic_node_core::api::builds::{
     BuildAdvice, BuildAdviceRequest, BuildEndEvent, BuildHookReport, BuildOutputs, BuildingMember,
-    CallingNixProcess, PeerBuiltOutputs, main_output,
+    NixCommand, OfferedOutputs, main_output,
 };
 use attic_store::derivation::{is_substitutable_by_inputs, outputs};
 use tokio::runtime::{self, Runtime};
@@ -20,7 +20,7 @@ use tokio::time::timeout;
 use crate::args::GlobalArgs;
 use crate::build_hook::fetch::OutputFetches;
 use crate::build_hook::protocol::HookRequest;
-use crate::build_hook::running::{BuildAnnounceTiming, RunningBuilds};
+use crate::build_hook::running::{ClaimTrigger, RunningBuilds};
 use crate::build_hook::slots::{BuildSlots, is_buildable_here};
 use crate::client::{Client, RetryPolicy};
 use crate::context::Context;
@@ -61,7 +61,7 @@ pub(super) struct BuildAdviser {
     runtime: Runtime,
     client: Client,
     /// The description of the running Nix command that goes with each query. `calling_nix` computes it once.
-    command: Option<CallingNixProcess>,
+    command: Option<NixCommand>,
     last_response_at: Instant,
     running: RunningBuilds,
     fetches: OutputFetches,
@@ -133,7 +133,7 @@ impl BuildAdviser {
             let request = BuildAdviceRequest {
                 command,
                 outputs: outputs.clone(),
-                would_start: would_start && claim == BuildAnnounceTiming::Now,
+                would_start: would_start && claim == ClaimTrigger::Now,
                 events: std::mem::take(&mut self.events),
             };
             self.call(async |client| client.build_advice(&request).await.ok())
@@ -151,13 +151,13 @@ impl BuildAdviser {
     /// Decides when to claim a build. Normally that is at once, since a late claim risks a duplicate build. But builds
     /// that bypass the hook can take the free slot again and again, and members would then wait in vain. So if Nix has
     /// already denied this build a slot, and the builds ahead of it may fill all slots, it is claimed only once begun.
-    fn when_to_claim(&self, request: &HookRequest, outputs: &BuildOutputs) -> BuildAnnounceTiming {
+    fn when_to_claim(&self, request: &HookRequest, outputs: &BuildOutputs) -> ClaimTrigger {
         if !self.running.was_passed_over(&request.derivation) {
-            return BuildAnnounceTiming::Now;
+            return ClaimTrigger::Now;
         }
         match self.running.count_ahead(self.id, outputs) {
-            Some(ahead) if ahead < self.slots.jobs => BuildAnnounceTiming::Now,
-            Some(_) | None => BuildAnnounceTiming::OnceBegun,
+            Some(ahead) if ahead < self.slots.jobs => ClaimTrigger::Now,
+            Some(_) | None => ClaimTrigger::OnceBegun,
         }
     }
 
@@ -230,7 +230,7 @@ impl BuildAdviser {
     }
 
     /// Starts to fetch the offered outputs. Returns whether the fetch is running or will start later.
-    fn start_fetch(&mut self, offer: &PeerBuiltOutputs) -> bool {
+    fn start_fetch(&mut self, offer: &OfferedOutputs) -> bool {
         let Some(url) = url_in_use(&self.settings, self.client.endpoint(), &offer.cache) else {
             return false;
         };
@@ -254,7 +254,7 @@ impl BuildAdviser {
 
     /// Reports to the node, and returns its offers. Lost events are not resent: the claims then expire by themselves,
     /// and `fetches` still keeps a build from being fetched twice.
-    fn send_report(&mut self, waiting: Vec<BuildOutputs>) -> Option<Vec<PeerBuiltOutputs>> {
+    fn send_report(&mut self, waiting: Vec<BuildOutputs>) -> Option<Vec<OfferedOutputs>> {
         let report = BuildHookReport {
             events: std::mem::take(&mut self.events),
             command: self.calling_nix()?,
@@ -265,7 +265,7 @@ impl BuildAdviser {
     }
 
     /// Describes which caches this Nix trusts and pushes to, so that the node knows whose builds it can use and share.
-    fn calling_nix(&mut self) -> Option<CallingNixProcess> {
+    fn calling_nix(&mut self) -> Option<NixCommand> {
         if self.command.is_none() {
             let caches = self.call(async |client| client.caches().await.ok())?;
             let is_used = |cache: &CacheView| {
@@ -279,7 +279,7 @@ impl BuildAdviser {
                 pushes_to = None;
             }
             let used = caches.into_iter().filter(is_used);
-            self.command = Some(CallingNixProcess {
+            self.command = Some(NixCommand {
                 id: self.id,
                 caches: used.map(|cache| cache.name).collect(),
                 pushes_to,

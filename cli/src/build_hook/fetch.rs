@@ -1,11 +1,11 @@
 //! Lets Nix's build hook fetch the outputs that another cluster member has built, by running a second Nix, which checks
-//! their signatures. The local node names the available outputs and their cache in an *offer*, [`PeerBuiltOutputs`].
+//! their signatures. The local node names the available outputs and their cache in an *offer*, [`OfferedOutputs`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
-use attic_node_core::api::builds::{BuildEndEvent, BuildOutputs, PeerBuiltOutputs};
+use attic_node_core::api::builds::{BuildEndEvent, BuildOutputs, OfferedOutputs};
 
 use crate::nix::program::nix_command;
 use crate::nix::settings::NixSettings;
@@ -40,7 +40,7 @@ impl OutputFetches {
     /// Starts a fetch. Does nothing while [`RUNNING_MAX`] fetches are running: the node will repeat its offer.
     pub(super) fn start(
         &mut self,
-        offer: &PeerBuiltOutputs,
+        offer: &OfferedOutputs,
         substituter: &str,
         settings: &NixSettings,
     ) {

@@ -29,7 +29,7 @@ struct RunningBuild {
 
 /// When a build is claimed, which tells the other members that it runs here.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum BuildAnnounceTiming {
+pub(super) enum ClaimTrigger {
     /// Before it starts, so that no other member starts it too.
     Now,
     /// Only once Nix has held its lock for a while, because the build will probably get no slot.
@@ -41,16 +41,11 @@ impl RunningBuilds {
         self.builds.len()
     }
 
-    pub(super) fn add(
-        &mut self,
-        derivation: &str,
-        outputs: BuildOutputs,
-        claim: BuildAnnounceTiming,
-    ) {
+    pub(super) fn add(&mut self, derivation: &str, outputs: BuildOutputs, claim: ClaimTrigger) {
         let build = RunningBuild {
             outputs,
             started: Instant::now(),
-            is_claimed: claim == BuildAnnounceTiming::Now,
+            is_claimed: claim == ClaimTrigger::Now,
         };
         self.builds.insert(derivation.to_owned(), build);
         self.added.insert(derivation.to_owned());

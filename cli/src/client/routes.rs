@@ -15,7 +15,7 @@ use attic_node_core::api::bucket::{
     BucketView,
 };
 use attic_node_core::api::builds::{
-    BuildAdvice, BuildAdviceRequest, BuildHookReport, PeerBuiltOutputs,
+    BuildAdvice, BuildAdviceRequest, BuildHookReport, OfferedOutputs,
 };
 use attic_node_core::api::cluster::{RestoreFromBucketReply, RestoreFromBucketRequest};
 use attic_node_core::api::diagnosis::PathDiagnosis;
@@ -23,7 +23,7 @@ use attic_node_core::api::inspect::{
     LifetimesByPath, NodeSummary, OperationProgress, PathStorageDetails,
 };
 use attic_node_core::api::own_builds::{ReplicationQuery, UnreplicatedBuilds};
-use attic_node_core::api::pushers::{MemberPushes, NodeIdAndName, SameNamePath};
+use attic_node_core::api::pushers::{KnownNode, MemberPushes, SameNamePath};
 use attic_node_core::api::sharing::{
     PrivateBuildReservation, ShareChange, SharingStatus, UnofferedReference,
 };
@@ -116,7 +116,7 @@ impl Client {
     pub(crate) async fn report_builds(
         &self,
         report: &BuildHookReport,
-    ) -> Result<Vec<PeerBuiltOutputs>> {
+    ) -> Result<Vec<OfferedOutputs>> {
         self.post("builds/report", report).await?.json()
     }
 
@@ -392,7 +392,7 @@ impl Client {
     }
 
     /// Lists the ids and names of nodes, against which the command `quarantine --by-member` resolves its argument.
-    pub(crate) async fn known_nodes(&self, name: &CacheName) -> Result<Vec<NodeIdAndName>> {
+    pub(crate) async fn known_nodes(&self, name: &CacheName) -> Result<Vec<KnownNode>> {
         let call = ApiRequest::new(Method::GET, &format!("caches/{name}/pushers"));
         self.call(call.without_timeout()).await?.json()
     }

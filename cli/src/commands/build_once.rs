@@ -8,7 +8,7 @@ use crate::context::Context;
 use crate::doctor::build_once::{check_builds_published, check_settings};
 use crate::doctor::describe;
 use crate::exit::{CliError, Result};
-use crate::machine::build_hook::{self, BuildOnceSetup};
+use crate::machine::build_hook::{self, BuildHookSetup};
 use crate::machine::changes::ChangeReporter;
 use crate::machine::conf::ConfScope;
 use crate::machine::service;
@@ -35,14 +35,14 @@ pub(super) async fn run(context: &Context, subcommand: BuildOnceCommand) -> Resu
             let message = "building once needs the service: run `attic-node install --build-once`";
             return Err(CliError::Incomplete(message.to_owned()));
         }
-        set(changes, BuildOnceSetup::for_this_nix()?)?;
+        set(changes, BuildHookSetup::for_this_nix()?)?;
         // Check that Nix really calls the hook, and then that members can get this machine's builds in return.
         confirm(changes)?;
         if let Some(problem) = check_builds_published(&context.viewer()?).await {
             ui.notes(describe(&problem));
         }
     } else {
-        set(changes, BuildOnceSetup::default())?;
+        set(changes, BuildHookSetup::default())?;
     }
     ui.note(match (dry_run, is_on) {
         (true, _) => "Nothing was changed.",

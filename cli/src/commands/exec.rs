@@ -10,14 +10,14 @@ use std::os::unix::process::ExitStatusExt;
 use attic_node_core::auto_push::policy::attributes::PushTrigger;
 use tokio::process::Command;
 
-use self::private::PrivateBuildNotifier;
+use self::private::BuildReserver;
 use self::watcher::ExecBuildWatcher;
 use crate::args::unattended::ExecArgs;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::count;
 use crate::nix::LocalStore;
-use crate::nix::built::StoreCheckpoint;
+use crate::nix::built::StoreMark;
 use crate::sending::{is_cache_private, new_observer, print_nothing_built};
 use crate::ui::{Ui, unix_now};
 use crate::unattended::pusher::BatchPusher;
@@ -47,7 +47,7 @@ pub(super) async fn run(context: &Context, args: &ExecArgs) -> Result<()> {
     let (run, _lock) = PerRunQueues::begin(&runs, &[&node, args.cache.as_str(), &store_dir])?;
     let mut reserver = None;
     if is_private {
-        reserver = PrivateBuildNotifier::start(context, &args.cache).await;
+        reserver = BuildReserver::start(context, &args.cache).await;
     }
     let ended = run_and_push(context, args, &run, &mut pusher, reserver).await;
     run.end();
@@ -60,7 +60,7 @@ async fn run_and_push(
     args: &ExecArgs,
     run: &PerRunQueues,
     pusher: &mut BatchPusher<'_>,
-    reserver: Option<PrivateBuildNotifier>,
+    reserver: Option<BuildReserver>,
 ) -> Result<()> {
     let ui = &context.ui;
     let store = pusher.evaluator.store.clone();
@@ -118,7 +118,7 @@ async fn run_and_push(
 }
 
 /// Warns of builds that bypassed the watcher. They may be another job's, so they are not pushed. Returns true if any.
-fn warn_of_unseen(ui: &Ui, run: &PerRunQueues, store: &LocalStore, mark: StoreCheckpoint) -> bool {
+fn warn_of_unseen(ui: &Ui, run: &PerRunQueues, store: &LocalStore, mark: StoreMark) -> bool {
     let built = store.built_since(mark, false).unwrap_or_default();
     let unseen = run.never_queued(built).unwrap_or_default();
     if unseen.is_empty() {

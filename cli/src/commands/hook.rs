@@ -13,7 +13,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 use std::{env, panic, process, thread};
 
-use attic_node_core::auto_push::queue::dropped::DropCause;
+use attic_node_core::auto_push::queue::dropped::BuildDropCause;
 use attic_node_core::auto_push::queue::reservations::ExecReservations;
 use attic_store::derivation::is_shell;
 use attic_store::store_path::StorePath;
@@ -165,7 +165,7 @@ fn add_to_queue(
     }
     let added = queue.add(batch);
     if added.is_err() {
-        queue.count_dropped(DropCause::QueueFull, batch.len());
+        queue.count_dropped(BuildDropCause::QueueFull, batch.len());
         for path in with_derivations(batch) {
             queue.remove_root(path);
         }

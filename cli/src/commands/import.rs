@@ -19,7 +19,7 @@ use crate::format::{chain, count};
 use crate::import::static_cache::StaticCache;
 use crate::import::{NarSource, SourcePaths};
 use crate::nix::{Closure, LocalPath};
-use crate::push::plan::DecisionCounts;
+use crate::push::plan::DecisionTally;
 use crate::push::{PlanOptions, PlannedPush, PushEvent, PushObserver, UploadOptions};
 use crate::sending::{new_observer, report_skipped, report_too_large, warn_of_disclosed};
 use crate::signals::interruptible;
@@ -41,7 +41,7 @@ pub(super) async fn run(context: &Context, subcommand: ImportCommand) -> Result<
 }
 
 async fn import_nix_cache(context: &Context, args: ImportNixCacheArgs) -> Result<()> {
-    let mut import = ImportRun::new(context, args.how)?;
+    let mut import = ImportRun::new(context, args.options)?;
     let tls = context.extra_certificates()?.client_config();
     let web = WebClient::new(tls, context.config()?.proxies());
     let source = StaticCache::open(&args.from, web).await?;
@@ -98,7 +98,7 @@ async fn import_nix_cache(context: &Context, args: ImportNixCacheArgs) -> Result
 struct ImportRun<'a> {
     ui: &'a Ui,
     client: Client,
-    how: ImportOptions,
+    options: ImportOptions,
     observer: Arc<dyn PushObserver>,
     report: ImportReport<'a>,
     /// The paths of the current cache whose upload failed. Their referrers fail too.
@@ -117,14 +117,14 @@ struct CacheImportJob {
 }
 
 impl<'a> ImportRun<'a> {
-    fn new(context: &'a Context, how: ImportOptions) -> Result<ImportRun<'a>> {
+    fn new(context: &'a Context, options: ImportOptions) -> Result<ImportRun<'a>> {
         let ui = &context.ui;
         Ok(ImportRun {
             ui,
             client: context.client()?,
-            how,
-            observer: new_observer(ui, how.json, true),
-            report: ImportReport::new(ui, how),
+            options,
+            observer: new_observer(ui, options.json, true),
+            report: ImportReport::new(ui, options),
             failed_paths: BTreeSet::new(),
         })
     }
@@ -159,7 +159,7 @@ impl<'a> ImportRun<'a> {
         let plan_options = PlanOptions {
             ignore_upstream: true,
             recheck: false,
-            dry_run: self.how.dry_run,
+            dry_run: self.options.dry_run,
             skip_removed: true,
         };
         let mut plan = PlannedPush::make(&self.client, &to.cache, closure, plan_options).await?;
@@ -167,12 +167,12 @@ impl<'a> ImportRun<'a> {
             warn_of_disclosed(self.ui, &plan).await?;
         }
         self.report.count_removed(&plan.removed)?;
-        let tally = DecisionCounts::from_plan(plan.paths());
+        let tally = DecisionTally::from_plan(plan.paths());
         report_skipped(&*self.observer, plan.paths());
         let refused = report_too_large(&*self.observer, plan.paths());
         self.report.cached += tally.cached;
         self.record_failed(refused);
-        if self.how.dry_run {
+        if self.options.dry_run {
             let missing = plan.to_send().cloned().collect();
             plan.abandon().await?;
             return self.explain(to, missing).await;
@@ -184,7 +184,7 @@ impl<'a> ImportRun<'a> {
         let total = self.report.expected().max(done + tally.send);
         bar.show("Importing", done, total);
         let observer = Arc::new(PathCountBarObserver(Arc::clone(&self.observer), bar));
-        let options = UploadOptions::new(self.how.jobs);
+        let options = UploadOptions::new(self.options.jobs);
         let failed = plan.push(&options, observer).await?;
         self.report.imported += tally.send - failed.len() as u64;
         self.record_failed(failed);

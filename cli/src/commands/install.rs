@@ -31,7 +31,7 @@ use crate::files;
 use crate::format::count;
 use crate::input::{secret, ticket};
 use crate::machine::apply::DaemonRestart;
-use crate::machine::build_hook::BuildOnceSetup;
+use crate::machine::build_hook::BuildHookSetup;
 use crate::machine::caches::{NodeCaches, is_abandoned, store_dir};
 use crate::machine::changes::ChangeReporter;
 use crate::machine::conf::{ConfScope, sudo_user};
@@ -79,13 +79,13 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
     // Without the option, a build hook whose line has vanished from nix.conf is restored.
     let restored = earlier.build_hook.is_lost().then_some(true);
     let build_hook = match args.build_once.or(restored) {
-        Some(true) => Some(or_warn(ui, BuildOnceSetup::for_this_nix())?),
-        Some(false) => Some(BuildOnceSetup::default()),
+        Some(true) => Some(or_warn(ui, BuildHookSetup::for_this_nix())?),
+        Some(false) => Some(BuildHookSetup::default()),
         None => None,
     };
     let builds_once = build_hook
         .as_ref()
-        .is_some_and(|hook| *hook != BuildOnceSetup::default());
+        .is_some_and(|hook| *hook != BuildHookSetup::default());
     let was_enabled = machine.is_service_enabled();
     // Nix would keep waiting for an unreachable cache.nixos.org, so an offline machine's Nix must not query it.
     let is_offline = offline::is_offline(&file, earlier.is_offline);

@@ -17,8 +17,8 @@ use crate::format::{bytes, count, date, suffix};
 use crate::input::members::{require_cluster, short_id};
 use crate::show::cluster::no_key_suffix;
 use crate::show::{own_builds, savings};
-use crate::ui::screen::{TerminalSize, shorten, width};
 use crate::ui::table::{self, Column};
+use crate::ui::terminal_size::{TerminalSize, shorten, width};
 
 pub(super) async fn run(context: &Context, args: JsonArgs) -> Result<()> {
     let ui = &context.ui;

@@ -18,7 +18,7 @@ use crate::exit::{CliError, Result};
 use crate::format::count;
 use crate::nix::settings::NixSettings;
 use crate::nix::{Closure, LocalStore};
-use crate::push::plan::{DecisionCounts, SendDecision};
+use crate::push::plan::{DecisionTally, SendDecision};
 use crate::push::uses::BuildInputReporter;
 use crate::push::{PlanOptions, PlannedPush, PushEvent, PushObserver};
 use crate::sending::{
@@ -63,7 +63,7 @@ pub(super) async fn run(context: &Context, args: PushArgs) -> Result<()> {
     // Nix marks the paths that it has built locally as "ultimate".
     let builds = BuildInputReporter::of(&closure, |path| path.registration.is_ultimate);
     let plan = push.make_plan(closure).await?;
-    let tally = DecisionCounts::from_plan(plan.as_ref().map_or(&[], PlannedPush::paths));
+    let tally = DecisionTally::from_plan(plan.as_ref().map_or(&[], PlannedPush::paths));
     report::print_plan(ui, &args, push.client.endpoint(), tally)?;
     if args.dry_run {
         push.explain(plan, tally).await
@@ -124,7 +124,7 @@ impl PushInvocation<'_> {
     }
 
     /// Prints the plan of a dry run, and closes its session on the node.
-    async fn explain(&self, plan: Option<PlannedPush>, tally: DecisionCounts) -> Result<()> {
+    async fn explain(&self, plan: Option<PlannedPush>, tally: DecisionTally) -> Result<()> {
         let ui = &self.context.ui;
         let planned = plan.as_ref().map_or(&[][..], PlannedPush::paths);
         let excluded = plan.as_ref().map_or(&[][..], |plan| &plan.excluded[..]);
@@ -147,7 +147,7 @@ impl PushInvocation<'_> {
         &self,
         plan: Option<PlannedPush>,
         builds: BuildInputReporter,
-        tally: DecisionCounts,
+        tally: DecisionTally,
     ) -> Result<()> {
         let ui = &self.context.ui;
         let args = self.args;

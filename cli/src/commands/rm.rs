@@ -26,9 +26,9 @@ pub(super) async fn run(context: &Context, args: &RmArgs) -> Result<()> {
         paths: &args.paths,
         closure: args.closure,
         quarantine: false,
-        how: args.how,
+        options: args.options,
     };
-    if context.ui.is_interactive() && !args.how.dry_run && !args.how.force {
+    if context.ui.is_interactive() && !args.options.dry_run && !args.options.force {
         removal.confirm_if_needed(context).await?;
     }
     removal.run(context, &[]).await
@@ -57,7 +57,7 @@ pub(super) async fn quarantine(context: &Context, args: &QuarantineArgs) -> Resu
         paths: &args.paths,
         closure: false,
         quarantine: true,
-        how: args.how,
+        options: args.options,
     };
     let removed = removal.run(context, &pushed.paths).await;
     list_doubtful(&context.ui, &args.cache, &of_member);
@@ -174,7 +174,7 @@ struct PathRemoval<'a> {
     paths: &'a [StorePathArg],
     closure: bool,
     quarantine: bool,
-    how: RemovalOptions,
+    options: RemovalOptions,
 }
 
 impl PathRemoval<'_> {
@@ -201,10 +201,16 @@ impl PathRemoval<'_> {
         let mut named: BTreeSet<_> = self.paths.iter().map(|path| path.hash).collect();
         named.extend(more);
         let client = context.client()?;
-        let reply = self.send(&client, &named, self.how.dry_run).await?;
-        ui.report(self.how.json, &reply, |ui, reply| ui.lines(&reply.removed))?;
+        let reply = self.send(&client, &named, self.options.dry_run).await?;
+        ui.report(self.options.json, &reply, |ui, reply| {
+            ui.lines(&reply.removed)
+        })?;
         let paths = count(reply.removed.len() as u64, "path");
-        let verb = if self.how.dry_run { " would be" } else { "" };
+        let verb = if self.options.dry_run {
+            " would be"
+        } else {
+            ""
+        };
         let scope = if reply.shared && !reply.removed.is_empty() && !reply.unheard {
             ", for all members of the cluster"
         } else {
@@ -235,7 +241,7 @@ impl PathRemoval<'_> {
                 ui.note(format_args!(
                     "{} is not in the cache, and{} quarantined all the same: automatic pushes hold it back",
                     path.text,
-                    if self.how.dry_run { verb } else { " is" }
+                    if self.options.dry_run { verb } else { " is" }
                 ));
             }
         } else {
@@ -267,7 +273,7 @@ impl PathRemoval<'_> {
                 paths: paths.to_vec(),
                 closure: self.closure,
                 dry_run,
-                force: self.how.force,
+                force: self.options.force,
                 quarantine: self.quarantine,
             };
             let reply = client.remove(self.cache, &request).await?;

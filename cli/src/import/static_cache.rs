@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io::{self, BufReader, Cursor, Read};
 use std::path::{Component, Path, PathBuf};
 
-use attic_node_core::sys::decode::{CompressionFormat, Decoder};
+use attic_node_core::sys::decode::{ContentEncoding, Decoder};
 use attic_node_core::sys::web::WebClient;
 use attic_store::cache_info::NixCacheInfo;
 use attic_store::narinfo::NarInfo;
@@ -206,12 +206,12 @@ impl NarSource for StaticCache {
 
 /// Detects a NAR's compression from its first bytes, which are more reliable than its narinfo. Only
 /// Brotli has no magic number.
-fn detect_encoding(start: &[u8]) -> CompressionFormat {
+fn detect_encoding(start: &[u8]) -> ContentEncoding {
     let plain = [&13u64.to_le_bytes()[..], b"nix-archive-1"].concat();
-    match CompressionFormat::sniff(start) {
+    match ContentEncoding::sniff(start) {
         Some(encoding) => encoding,
-        None if start.starts_with(&plain) => CompressionFormat::Identity,
-        None => CompressionFormat::Br,
+        None if start.starts_with(&plain) => ContentEncoding::Identity,
+        None => ContentEncoding::Br,
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use attic_node_core::api::pushers::NodeIdAndName;
+use attic_node_core::api::pushers::KnownNode;
 use attic_node_core::api::{NodeId, PeerState, PeerView};
 
 use crate::client::Client;
@@ -34,7 +34,7 @@ pub(crate) fn find_member(peers: &[PeerView], text: &str) -> Result<NodeId> {
     let known = peers
         .iter()
         .filter(|peer| !(matches_a_member && has_left(peer)))
-        .map(|peer| NodeIdAndName {
+        .map(|peer| KnownNode {
             node: peer.node,
             name: peer.name.clone(),
         });
@@ -42,11 +42,11 @@ pub(crate) fn find_member(peers: &[PeerView], text: &str) -> Result<NodeId> {
 }
 
 /// Resolves a full id, or the name or id prefix of one of the `known` nodes.
-pub(crate) fn find_known(known: &[NodeIdAndName], text: &str) -> Result<NodeId> {
+pub(crate) fn find_known(known: &[KnownNode], text: &str) -> Result<NodeId> {
     if let Ok(node) = text.parse() {
         return Ok(node);
     }
-    let begins = |known: &NodeIdAndName| known.node.to_string().starts_with(text);
+    let begins = |known: &KnownNode| known.node.to_string().starts_with(text);
     let matching: BTreeSet<NodeId> = known
         .iter()
         .filter(|known| is_match(text, known.node, known.name.as_deref()))

@@ -17,13 +17,13 @@ use crate::shell::quote;
 
 /// The build hook's script and settings on a machine. The default value means that `build-once` is off.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct BuildOnceSetup {
+pub(crate) struct BuildHookSetup {
     pub(super) hook: HookState,
     /// Whether the daemon gets the setting in `NIX_CONFIG`: Nix 2.25 to 2.33 ignore it in the system's nix.conf.
     pub(super) has_variable: bool,
 }
 
-impl BuildOnceSetup {
+impl BuildHookSetup {
     /// Whether the hook was turned on, but something else has removed its lines from nix.conf.
     pub(crate) fn is_lost(&self) -> bool {
         self.hook.is_lost

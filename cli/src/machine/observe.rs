@@ -14,7 +14,7 @@ use attic_node_core::config::nix_conf::syntax::lines;
 
 use crate::exit::{CliError, Result};
 use crate::files;
-use crate::machine::build_hook::{self, BuildOnceSetup};
+use crate::machine::build_hook::{self, BuildHookSetup};
 use crate::machine::conf::ConfScope;
 use crate::machine::hook::{self, HookKindConstants, HookState};
 use crate::machine::netrc::Netrc;
@@ -143,7 +143,7 @@ impl MachineSnapshot {
             packages_only: self.bytes(packages_only::FILE).map(packages_only::parse),
             pusher: pusher.and_then(|text| unit::cache_in(&text)),
             queue_hook: self.queue_hook(file.path()),
-            build_hook: BuildOnceSetup {
+            build_hook: BuildHookSetup {
                 hook: self.hook(&build_hook::KIND, &conf),
                 // This drop-in sets the hook in the daemon's `NIX_CONFIG`, as some Nix versions ignore it in nix.conf.
                 has_variable: self.bytes(build_hook::DROP_IN).is_some(),

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use attic_node_core::api::sharing::{OwnStoreStatus, ShareState};
+use attic_node_core::api::sharing::{ShareState, StoreOfferStatus};
 
 use crate::machine::config_text::{self, COPIES, SIZE_CAP};
 use crate::machine::service::CONFIG;
@@ -11,7 +11,7 @@ use crate::machine::setup::MachineSetup;
 /// Returns at least one option. `sharing` is `None` if the node does not run.
 pub(crate) fn install_options(
     setup: &MachineSetup,
-    sharing: Option<&OwnStoreStatus>,
+    sharing: Option<&StoreOfferStatus>,
 ) -> Vec<String> {
     let mut options = Vec::new();
     let mut filter = setup.push_filter.clone();

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use attic_store::CacheName;
 use reqwest::Url;
 
-use crate::machine::build_hook::BuildOnceSetup;
+use crate::machine::build_hook::BuildHookSetup;
 use crate::machine::hook::HookState;
 use crate::machine::netrc::{NetrcLogin, TokenEntries};
 use crate::machine::netrc_file::NetrcFile;
@@ -43,7 +43,7 @@ pub(crate) struct MachineSetup {
     /// A script of `queue hook` that the operator has named in nix.conf. A plan can only remove it.
     pub(crate) queue_hook: Option<String>,
     /// The hook of `build-once`, which makes Nix wait while another member runs the same build.
-    pub(crate) build_hook: BuildOnceSetup,
+    pub(crate) build_hook: BuildHookSetup,
     /// The caches and the hook of a CI job. They have their own lines in nix.conf, so ending the job removes only them.
     pub(crate) job_caches: Vec<Substituter>,
     pub(crate) job_hook: HookState,
@@ -158,7 +158,7 @@ impl MachineSetup {
         self.pusher = None;
         self.push_filter = FilterArgs::default();
         self.queue_hook = None;
-        self.build_hook = BuildOnceSetup::default();
+        self.build_hook = BuildHookSetup::default();
         self.new_caches = None;
         self.needs_daemon = Some(false);
     }

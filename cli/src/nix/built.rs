@@ -19,7 +19,7 @@ use crate::format::chain;
 
 /// A moment in the history of a store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct StoreCheckpoint {
+pub(crate) struct StoreMark {
     /// The last id that Nix has given to a path.
     id: i64,
     /// In seconds since 1970.
@@ -28,7 +28,7 @@ pub(crate) struct StoreCheckpoint {
     nanos: u32,
 }
 
-impl StoreCheckpoint {
+impl StoreMark {
     /// This mark's id with the earlier time of `other`, since a remote build's log may be much older than its result.
     pub(crate) fn with_time_of(self, other: Self) -> Self {
         Self {
@@ -42,11 +42,11 @@ impl StoreCheckpoint {
 pub(crate) type BuiltPaths = BTreeMap<StorePath, Option<StorePath>>;
 
 impl LocalStore {
-    pub(crate) fn mark(&self) -> Result<StoreCheckpoint, NixError> {
+    pub(crate) fn mark(&self) -> Result<StoreMark, NixError> {
         let now = UNIX_EPOCH.elapsed().unwrap_or_default();
         let query = "SELECT ifnull(max(seq), 0) FROM sqlite_sequence WHERE name = 'ValidPaths'";
         let id = self.query_database(|database| database.query_row(query, [], |row| row.get(0)))?;
-        Ok(StoreCheckpoint {
+        Ok(StoreMark {
             id: id.unwrap_or(0),
             time: now.as_secs(),
             nanos: now.subsec_nanos(),
@@ -56,8 +56,8 @@ impl LocalStore {
     /// Whether a path that became valid between two marks is gone again.
     pub(crate) fn has_deleted_between(
         &self,
-        first: StoreCheckpoint,
-        last: StoreCheckpoint,
+        first: StoreMark,
+        last: StoreMark,
     ) -> Result<bool, NixError> {
         let query = "SELECT count(*) FROM ValidPaths WHERE id > ?1 AND id <= ?2";
         let left: Option<i64> = self.query_database(|database| {
@@ -67,7 +67,7 @@ impl LocalStore {
     }
 
     /// The derivations that have run since `mark`, successfully or not. Their logs survive a garbage collection.
-    pub(crate) fn logged_since(&self, mark: StoreCheckpoint) -> BTreeSet<StorePath> {
+    pub(crate) fn logged_since(&self, mark: StoreMark) -> BTreeSet<StorePath> {
         let since = UNIX_EPOCH + Duration::new(mark.time, mark.nanos);
         let mut derivations = BTreeSet::new();
         let shards = fs::read_dir(self.log_dir.join("drvs"));
@@ -106,7 +106,7 @@ impl LocalStore {
     /// substituted. `is_thorough` reads all rows, and so also works for a database that was replaced.
     pub(crate) fn built_since(
         &self,
-        mark: StoreCheckpoint,
+        mark: StoreMark,
         is_thorough: bool,
     ) -> Result<BuiltPaths, NixError> {
         let is_new = if is_thorough {
@@ -137,10 +137,7 @@ impl LocalStore {
     }
 
     /// The paths that have become valid since a mark and come from no cache: builds and sources.
-    pub(crate) fn made_since(
-        &self,
-        mark: StoreCheckpoint,
-    ) -> Result<BTreeSet<StorePath>, NixError> {
+    pub(crate) fn made_since(&self, mark: StoreMark) -> Result<BTreeSet<StorePath>, NixError> {
         let query =
             "SELECT path FROM ValidPaths WHERE id > ?1 AND (ultimate = 1 OR ifnull(sigs, '') = '')";
         Ok(self.select_paths(query, [mark.id])?.into_iter().collect())

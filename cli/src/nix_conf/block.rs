@@ -8,14 +8,14 @@ use super::substituter::{KEYS_SETTING, Substituter, URLS_SETTING, cache_name, ke
 pub(super) struct MarkedBlock {
     /// The name in the markers. A block that is not for a cache has a name that no cache can have.
     pub(super) name: String,
-    pub(super) adjustment: ChangeBeforeAppend,
+    pub(super) adjustment: AppendAdjustment,
     /// The lines between the markers, as they were saved.
     pub(super) body: Vec<u8>,
 }
 
 /// The change made to the file before appending a block. The begin marker records it, so that removal can undo it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum ChangeBeforeAppend {
+pub(super) enum AppendAdjustment {
     Nothing,
     /// A line break was added.
     LineBreak,
@@ -42,9 +42,9 @@ impl MarkedBlock {
         let first = first.normalised();
         let (name, suffix) = first.strip_prefix(MARKER)?.split_once(": begin")?;
         let adjustments = [
-            ChangeBeforeAppend::Nothing,
-            ChangeBeforeAppend::LineBreak,
-            ChangeBeforeAppend::NewFile,
+            AppendAdjustment::Nothing,
+            AppendAdjustment::LineBreak,
+            AppendAdjustment::NewFile,
         ];
         let adjustment = adjustments
             .into_iter()
@@ -75,7 +75,7 @@ impl MarkedBlock {
     }
 
     pub(super) fn write(&self, text: &mut Vec<u8>) {
-        if self.adjustment == ChangeBeforeAppend::LineBreak {
+        if self.adjustment == AppendAdjustment::LineBreak {
             text.push(b'\n');
         }
         text.extend(format!("{MARKER}{}: begin{}\n", self.name, self.adjustment.note()).bytes());
@@ -169,7 +169,7 @@ fn end_marker(name: &str) -> String {
     format!("{MARKER}{name}: end")
 }
 
-impl ChangeBeforeAppend {
+impl AppendAdjustment {
     fn note(self) -> &'static str {
         match self {
             Self::Nothing => "",

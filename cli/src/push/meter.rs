@@ -27,12 +27,12 @@ struct ByteCounts {
     done: Vec<u64>,
     /// Bytes of the bodies that the node has taken, without those in `transfers`.
     sent: u64,
-    transfers: BTreeMap<u64, ChunkBatchUpload>,
+    transfers: BTreeMap<u64, BatchTransfer>,
     next_id: u64,
 }
 
 /// The request bodies that were made of one window, which is a run of chunks a few MiB long.
-pub(super) struct ChunkBatchUpload {
+pub(super) struct BatchTransfer {
     /// The index of the path, and the uncompressed length, of each chunk.
     pub(super) chunks: Vec<(usize, u64)>,
     /// The total length of the bodies in bytes, compressed as they are sent.
@@ -90,7 +90,7 @@ impl ProgressMeter {
         self.lock().done[path] = self.nar_sizes[path];
     }
 
-    pub(super) fn begin(&self, transfer: ChunkBatchUpload) -> TransferGuard<'_> {
+    pub(super) fn begin(&self, transfer: BatchTransfer) -> TransferGuard<'_> {
         let mut counts = self.lock();
         let id = counts.next_id;
         counts.next_id += 1;
@@ -184,7 +184,7 @@ mod tests {
             [progress.done, progress.sent, progress.queued]
         };
         let written = BytesWritten::default();
-        let transfer = || ChunkBatchUpload {
+        let transfer = || BatchTransfer {
             chunks: vec![(0, 800)],
             len: 400,
             bodies: vec![written.clone()],

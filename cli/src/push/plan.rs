@@ -121,14 +121,14 @@ pub(crate) fn decide(
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct DecisionCounts {
+pub(crate) struct DecisionTally {
     pub(crate) send: u64,
     pub(crate) cached: u64,
     pub(crate) upstream: u64,
     pub(crate) too_large: u64,
 }
 
-impl DecisionCounts {
+impl DecisionTally {
     pub(crate) fn from_plan(plan: &[PlannedPushPath]) -> Self {
         let mut counts = Self::default();
         for planned in plan {

@@ -35,7 +35,7 @@ use crate::nix::build_log::BuildLogs;
 use crate::push::batch::UploadBatch;
 use crate::push::encode::EncoderPool;
 use crate::push::event::{PushEvent, PushObserver};
-use crate::push::meter::{ChunkBatchUpload, ProgressMeter};
+use crate::push::meter::{BatchTransfer, ProgressMeter};
 use crate::push::objects::{self, NonPathObjectSource};
 use crate::push::session::{AssignedChunks, ChunkAction, RenewableSession, UploadSession};
 use crate::push::state::PushState;
@@ -410,7 +410,7 @@ impl BatchUploader {
         let bodies =
             encoded.map_err(|_| AttemptError::Stopped("the program is stopping".to_owned()))?;
         let written: Vec<_> = bodies.iter().map(|_| BytesWritten::default()).collect();
-        let transfer = self.meter.begin(ChunkBatchUpload {
+        let transfer = self.meter.begin(BatchTransfer {
             chunks,
             len: bodies.iter().flatten().map(|part| part.len() as u64).sum(),
             bodies: written.clone(),

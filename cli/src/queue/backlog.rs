@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use attic_node_core::auto_push::queue::DirectInputs;
 pub(crate) use attic_node_core::auto_push::queue::QueueEntry;
-use attic_node_core::auto_push::queue::hold_back::HoldBackStatus;
+use attic_node_core::auto_push::queue::hold_back::HoldBackReason;
 use attic_store::Backoff;
 use attic_store::store_path::StorePath;
 
@@ -107,7 +107,7 @@ impl Backlog {
     /// bad) path. Such inputs are recorded in `held_for`, since Nix may collect the derivations that name them.
     pub(crate) fn hold_back(
         &mut self,
-        held_back: BTreeMap<StorePath, (HoldBackStatus, DirectInputs)>,
+        held_back: BTreeMap<StorePath, (HoldBackReason, DirectInputs)>,
     ) {
         for (path, (hold, inputs)) in held_back {
             if let Some(entry) = self.entries.get_mut(&path) {

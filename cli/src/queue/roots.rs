@@ -67,7 +67,7 @@ const UNATTENDED_ROOTS_MAX: usize = 64;
 
 #[cfg(test)]
 mod tests {
-    use attic_node_core::auto_push::queue::hold_back::{HoldBackCause, HoldBackStatus};
+    use attic_node_core::auto_push::queue::hold_back::{HoldBackCause, HoldBackReason};
 
     use super::*;
     use crate::fixtures::path;
@@ -99,7 +99,7 @@ mod tests {
             hold,
             ..QueueEntry::new(unix_now())
         };
-        let private = HoldBackStatus {
+        let private = HoldBackReason {
             cause: HoldBackCause::Private,
             is_own: false,
         };

@@ -1,7 +1,7 @@
 //! Formats the status line that says whether a machine's pushed builds have copies elsewhere in its cluster.
 //! A *member* is a machine of that cluster, and a *server* is a member that stays on and keeps every path.
 
-use attic_node_core::api::own_builds::{ServerLagReason, UnreplicatedBuilds};
+use attic_node_core::api::own_builds::{ServerCopyState, UnreplicatedBuilds};
 
 use crate::format::{bytes, count, suffix};
 
@@ -49,12 +49,12 @@ fn line_for(builds: &UnreplicatedBuilds, location: &str) -> String {
     parts.join("; ")
 }
 
-fn state_text(state: ServerLagReason) -> &'static str {
+fn state_text(state: ServerCopyState) -> &'static str {
     match state {
-        ServerLagReason::Copying => "copying",
-        ServerLagReason::Full => "full",
-        ServerLagReason::Off => "off or paused",
-        ServerLagReason::Other => "not copying",
+        ServerCopyState::Copying => "copying",
+        ServerCopyState::Full => "full",
+        ServerCopyState::Off => "off or paused",
+        ServerCopyState::Other => "not copying",
     }
 }
 
@@ -71,7 +71,7 @@ mod tests {
         builds.not_on_server_paths = 2;
         builds
             .servers
-            .insert("attic".to_owned(), ServerLagReason::Full);
+            .insert("attic".to_owned(), ServerCopyState::Full);
         assert_eq!(line(&builds), "2 paths not on a server yet: attic is full");
         builds.add(OnlyHereReason::Queued, 1, 0);
         assert_eq!(

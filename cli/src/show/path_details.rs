@@ -2,7 +2,7 @@
 //! from expiry. A path is *durable* if the cluster's S3 bucket has it.
 
 use attic_node_core::api::PathCopies;
-use attic_node_core::api::inspect::{PathExpiry, PathKeepReasons};
+use attic_node_core::api::inspect::{PathExpiry, PathLifetime};
 
 use crate::format::{count, date};
 
@@ -23,7 +23,7 @@ pub(crate) fn holders_text(copies: &PathCopies) -> String {
 }
 
 /// Counts the pins and paths that refer to a path, and names the first few: `3 (the pin release, app-1.0, app-1.1)`.
-pub(crate) fn reference_count(lifetime: &PathKeepReasons) -> String {
+pub(crate) fn reference_count(lifetime: &PathLifetime) -> String {
     let pins = lifetime.pins.iter().map(|pin| format!("the pin {pin}"));
     let paths = lifetime.referrers.iter().map(|path| path.name().to_owned());
     let mut named: Vec<String> = pins.chain(paths).collect();
@@ -37,7 +37,7 @@ pub(crate) fn reference_count(lifetime: &PathKeepReasons) -> String {
     format!("{total} ({})", named.join(", "))
 }
 
-pub(crate) fn expiry_text(lifetime: &PathKeepReasons) -> String {
+pub(crate) fn expiry_text(lifetime: &PathLifetime) -> String {
     let pins = lifetime.pins.union(&lifetime.referrer_pins);
     let pins: Vec<&str> = pins.map(String::as_str).collect();
     match lifetime.expiry {

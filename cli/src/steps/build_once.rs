@@ -5,12 +5,12 @@ use crate::doctor::build_once::check_hook;
 use crate::exit::{CliError, Result};
 use crate::machine::LockedMachine;
 use crate::machine::apply::DaemonRestart;
-use crate::machine::build_hook::BuildOnceSetup;
+use crate::machine::build_hook::BuildHookSetup;
 use crate::machine::changes::ChangeReporter;
 use crate::machine::conf::ConfScope;
 
 /// Writes `hook` into the system's Nix settings (the default removes it), and restarts the daemon after its builds.
-pub(crate) fn set(changes: ChangeReporter, hook: BuildOnceSetup) -> Result<()> {
+pub(crate) fn set(changes: ChangeReporter, hook: BuildHookSetup) -> Result<()> {
     let machine = LockedMachine::lock(changes, ConfScope::of_system())?;
     let mut desired = machine.setup();
     desired.build_hook = hook;
@@ -23,7 +23,7 @@ pub(crate) fn confirm(changes: ChangeReporter) -> Result<()> {
         return Ok(());
     }
     if let Err(problem) = check_hook() {
-        set(changes, BuildOnceSetup::default())?;
+        set(changes, BuildHookSetup::default())?;
         let detail = Some(problem.detail).filter(|detail| !detail.is_empty());
         let detail = detail.unwrap_or(
             "the Nix daemon did not call the hook; it may have another in its NIX_CONFIG, or be of another version than `nix`".to_owned(),

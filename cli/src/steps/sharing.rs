@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use attic_node_core::api::sharing::{OwnStoreStatus, ShareChange, ShareState, SharingStatus};
+use attic_node_core::api::sharing::{ShareChange, ShareState, SharingStatus, StoreOfferStatus};
 use attic_node_core::nix_store;
 use attic_store::StorePath;
 use tokio::task::spawn_blocking;
@@ -43,12 +43,16 @@ pub(crate) async fn warn_of_configurations(context: &Context) -> Result<()> {
 }
 
 /// Whether local builds are offered, or will be after a pause.
-pub(crate) fn are_builds_shared(offer: &OwnStoreStatus) -> bool {
+pub(crate) fn are_builds_shared(offer: &StoreOfferStatus) -> bool {
     offer.includes_builds() && !matches!(offer.state, ShareState::Off | ShareState::Undecided)
 }
 
 /// Asks what neither `args` nor an earlier choice answers. Blocks on the terminal.
-pub(crate) fn ask(ui: &Ui, mut args: ShareConsentArgs, offer: &OwnStoreStatus) -> ShareConsentArgs {
+pub(crate) fn ask(
+    ui: &Ui,
+    mut args: ShareConsentArgs,
+    offer: &StoreOfferStatus,
+) -> ShareConsentArgs {
     if args.should_share_store().is_some() || offer.state != ShareState::Undecided {
         return args;
     }
@@ -147,7 +151,7 @@ pub(crate) fn state_text(status: &SharingStatus) -> String {
     }
 }
 
-fn describe(state: ShareState, offer: &OwnStoreStatus) -> String {
+fn describe(state: ShareState, offer: &StoreOfferStatus) -> String {
     match (state, &offer.unreadable) {
         (ShareState::Undecided | ShareState::Off, _) => "not shared".to_owned(),
         (ShareState::On, None) if offer.includes_builds() => {

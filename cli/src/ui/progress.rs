@@ -13,7 +13,7 @@ use serde_json::json;
 use crate::format::{bytes, count};
 use crate::push::{PushEvent, PushObserver, PushProgress};
 use crate::ui::rate::RecentRate;
-use crate::ui::screen::{shorten, width};
+use crate::ui::terminal_size::{shorten, width};
 use crate::ui::{Spinner, Ui};
 
 /// Lines on stderr, and a bar below them on a terminal.

@@ -3,7 +3,7 @@
 use std::iter::once;
 
 use crate::ui::escape::inline;
-use crate::ui::screen::width;
+use crate::ui::terminal_size::width;
 
 pub(crate) struct Column {
     /// The heading comes first.

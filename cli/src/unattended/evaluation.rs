@@ -12,11 +12,11 @@ use attic_node_core::api::PushPlanReply;
 use attic_node_core::api::path_filter::PathExclusion;
 use attic_node_core::auto_push::policy::attributes::{NoPackageReason, PathKind};
 use attic_node_core::auto_push::policy::gather::AttributeGatherer;
-use attic_node_core::auto_push::policy::inputs::GatheredPath;
+use attic_node_core::auto_push::policy::inputs::BuildInput;
 use attic_node_core::auto_push::policy::rules::{
     OmissionReason, PushAction, PushDecision, reachable_from,
 };
-use attic_node_core::auto_push::queue::hold_back::{HoldBackCause, HoldBackStatus};
+use attic_node_core::auto_push::queue::hold_back::{HoldBackCause, HoldBackReason};
 use attic_store::{CacheName, StoreDir, StorePath};
 
 use crate::path_filter::{explain, explain_no_package};
@@ -24,7 +24,7 @@ use crate::push::plan::PlannedPushPath;
 
 /// Paths are identified by index. The first indices, those in `planned`, are the batch's closure. The rest are only
 /// *inputs*: paths that a build was made with, as opposed to the *references* that its result needs at run time.
-pub(super) struct BatchPushDecisions {
+pub(super) struct BatchEvaluation {
     /// The response of the node (the cache server) to a dry run of the push, which says which paths it is missing.
     pub(super) reply: PushPlanReply,
     pub(super) planned: Vec<PlannedPushPath>,
@@ -34,8 +34,8 @@ pub(super) struct BatchPushDecisions {
     pub(super) exclusions: BTreeMap<StorePath, PathExclusion>,
 }
 
-impl BatchPushDecisions {
-    pub(super) fn at(&self, index: usize) -> &GatheredPath {
+impl BatchEvaluation {
+    pub(super) fn at(&self, index: usize) -> &BuildInput {
         &self.gatherer.inputs.paths[index]
     }
 
@@ -102,7 +102,7 @@ impl BatchPushDecisions {
         index: usize,
         cache: &CacheName,
         store_dir: &StoreDir,
-    ) -> Option<(HoldBackStatus, String)> {
+    ) -> Option<(HoldBackReason, String)> {
         let PushAction::HoldBack {
             cause,
             needed,
@@ -130,7 +130,7 @@ impl BatchPushDecisions {
         }
         let reason = cause.reason(path, needed, is_input);
         let is_own = path == needed;
-        let status = HoldBackStatus { cause, is_own };
+        let status = HoldBackReason { cause, is_own };
         Some((status, format!("{reason}, and {hint}")))
     }
 

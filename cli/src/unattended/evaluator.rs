@@ -12,7 +12,7 @@ use attic_node_core::api::quarantine::Quarantine;
 use attic_node_core::api::{PlanPath, PlanRequest, PushPlanReply};
 use attic_node_core::auto_push::policy::attributes::{PathPrivacy, PushOptions, PushTrigger};
 use attic_node_core::auto_push::policy::gather::{AttributeGatherer, PathCacheStatus};
-use attic_node_core::auto_push::policy::inputs::{GatheredPath, InputGraph};
+use attic_node_core::auto_push::policy::inputs::{BuildInput, InputGraph};
 use attic_node_core::auto_push::queue::reservations::ExecReservations;
 use attic_store::CacheName;
 use tokio::task::spawn_blocking;
@@ -20,13 +20,13 @@ use tokio::task::spawn_blocking;
 use crate::args::flags::CommonPushArgs;
 use crate::client::Client;
 use crate::exit::Result;
-use crate::nix::built::StoreCheckpoint;
+use crate::nix::built::StoreMark;
 use crate::nix::{Closure, LocalStore, NixError};
 use crate::push::plan::{PlannedPushPath, SendDecision};
 use crate::push::session::request_dry_run;
 use crate::push::{PushError, dry_run_plan, private};
 use crate::queue::backlog::QueueBatch;
-use crate::unattended::evaluation::BatchPushDecisions;
+use crate::unattended::evaluation::BatchEvaluation;
 use crate::unattended::substituters;
 
 /// The settings of an unattended push that the decisions depend on.
@@ -39,7 +39,7 @@ pub(crate) struct PushPolicyEvaluator<'a> {
     pub(crate) reservations: Option<ExecReservations>,
     /// The state of the store at the start of a CI job. A path whose privacy the cluster cannot tell is normally held
     /// back. One that the job has made since is pushed, because it comes from no cache and from no earlier job.
-    pub(crate) job_start: Option<StoreCheckpoint>,
+    pub(crate) job_start: Option<StoreMark>,
 }
 
 impl PushPolicyEvaluator<'_> {
@@ -51,7 +51,7 @@ impl PushPolicyEvaluator<'_> {
         closure: Closure,
         batch: &QueueBatch,
         held_back: &QueueBatch,
-    ) -> Result<BatchPushDecisions> {
+    ) -> Result<BatchEvaluation> {
         let options = self.args.plan_options();
         let (reply, planned) = dry_run_plan(client, self.cache, closure, options).await?;
         // Whether `--exclude` and `--size-max` leave a path out depends on where it is available already.
@@ -87,7 +87,7 @@ impl PushPolicyEvaluator<'_> {
             gatherer = self.apply_statuses(gatherer, statuses).await?;
             statuses = self.query_round(client, gatherer.next_round()).await?;
         }
-        let mut evaluation = BatchPushDecisions {
+        let mut evaluation = BatchEvaluation {
             decisions: gatherer.decide(),
             reply,
             planned,
@@ -117,7 +117,7 @@ impl PushPolicyEvaluator<'_> {
 
     /// Looks up seemingly private paths in the *upstreams* (public caches), and decides again. A local build of a path
     /// that an upstream has too is public, but has no signature to show that.
-    async fn check_upstreams(&self, evaluation: &mut BatchPushDecisions) {
+    async fn check_upstreams(&self, evaluation: &mut BatchEvaluation) {
         let candidates = evaluation.upstream_candidates();
         if candidates.is_empty() {
             return;
@@ -143,7 +143,7 @@ impl PushPolicyEvaluator<'_> {
     async fn query_round(
         &self,
         client: &Client,
-        round: &[GatheredPath],
+        round: &[BuildInput],
     ) -> Result<Vec<PathCacheStatus>> {
         // A path may appear twice: as it is in the Nix store now (`valid`), and with the unknown contents that it had
         // when a build used it. A request may name a path only once, so each of the two groups gets its own.
@@ -160,7 +160,7 @@ impl PushPolicyEvaluator<'_> {
     async fn query(
         &self,
         client: &Client,
-        round: Vec<&GatheredPath>,
+        round: Vec<&BuildInput>,
     ) -> Result<Vec<PathCacheStatus>> {
         if round.is_empty() {
             return Ok(Vec::new());
@@ -181,7 +181,7 @@ impl PushPolicyEvaluator<'_> {
     async fn read_statuses(
         &self,
         client: &Client,
-        round: Vec<&GatheredPath>,
+        round: Vec<&BuildInput>,
         reply: &PushPlanReply,
     ) -> Result<Vec<PathCacheStatus>> {
         let mut privacy = BTreeMap::new();
@@ -204,7 +204,7 @@ impl PushPolicyEvaluator<'_> {
         for hash in &reply.published {
             unpublished.remove(hash);
         }
-        let status_of = |input: &GatheredPath| {
+        let status_of = |input: &BuildInput| {
             let hash = input.path.hash();
             PathCacheStatus {
                 privacy: privacy.get(hash).copied().unwrap_or_default(),

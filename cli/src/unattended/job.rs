@@ -25,14 +25,14 @@ use crate::args::flags::CommonPushArgs;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::files;
-use crate::nix::built::StoreCheckpoint;
+use crate::nix::built::StoreMark;
 use crate::path_filter::FilterArgs;
 use crate::push::PushObserver;
 use crate::unattended::job::dir::JobDir;
 use crate::unattended::process::BackgroundProcess;
 use crate::unattended::pusher::BatchPusher;
 use crate::unattended::run::PerRunQueues;
-use crate::unattended::runner::CiJobId;
+use crate::unattended::runner::JobIdentity;
 
 pub(crate) mod dir;
 pub(crate) mod node;
@@ -49,9 +49,9 @@ pub(crate) struct CiJob {
     /// The URL of the first cache that the job has added to nix.conf, once it has.
     pub(crate) url: Option<String>,
     #[serde(default)]
-    pub(crate) identity: CiJobId,
+    pub(crate) identity: JobIdentity,
     /// The state of Nix's store at the start, from which later builds are found. Older versions did not write it.
-    pub(crate) mark: Option<StoreCheckpoint>,
+    pub(crate) mark: Option<StoreMark>,
     /// The path of its [`PerRunQueues`], relative to the job's directory. Older versions always used `queue`.
     #[serde(default = "queue_of_released_versions")]
     pub(crate) run: PathBuf,

@@ -13,7 +13,7 @@ use std::time::Duration;
 use attic_node_core::auto_push::policy::attributes::{PathKind, PushTrigger};
 use attic_node_core::auto_push::policy::rules::{OmissionReason, PushAction};
 use attic_node_core::auto_push::queue::DirectInputs;
-use attic_node_core::auto_push::queue::hold_back::HoldBackStatus;
+use attic_node_core::auto_push::queue::hold_back::HoldBackReason;
 use attic_store::{CacheName, PathInfo, StorePath};
 use tokio::task::spawn_blocking;
 
@@ -31,7 +31,7 @@ use crate::queue::PushQueue;
 use crate::queue::backlog::{Backlog, QueueBatch, QueueEntry, retry_delay};
 use crate::sending::{empty_plan, report_private_push, report_too_large, upstream_skip_hint};
 use crate::ui::unix_now;
-use crate::unattended::evaluation::BatchPushDecisions;
+use crate::unattended::evaluation::BatchEvaluation;
 use crate::unattended::evaluator::PushPolicyEvaluator;
 
 /// Pushes batches sequentially. Resolves the node's address for every batch, and halves a failing
@@ -79,7 +79,7 @@ pub(crate) struct UnsentPaths {
     /// How many of the batch's own paths are excluded, not counting their references.
     pub(crate) excluded: u64,
     /// The failed paths that are held back, with their bad inputs.
-    held_back: BTreeMap<StorePath, (HoldBackStatus, DirectInputs)>,
+    held_back: BTreeMap<StorePath, (HoldBackReason, DirectInputs)>,
 }
 
 impl<'a> BatchPusher<'a> {
@@ -306,7 +306,7 @@ impl<'a> BatchPusher<'a> {
     async fn plan(
         &self,
         client: &Client,
-        evaluation: &BatchPushDecisions,
+        evaluation: &BatchEvaluation,
     ) -> Result<Option<PlannedPush>> {
         let PushPolicyEvaluator {
             cache, args, store, ..
@@ -339,7 +339,7 @@ impl<'a> BatchPusher<'a> {
     }
 
     /// Tells the user which paths are excluded or held back, and adds them to `unsent`.
-    fn report(&mut self, evaluation: &BatchPushDecisions, unsent: &mut UnsentPaths) {
+    fn report(&mut self, evaluation: &BatchEvaluation, unsent: &mut UnsentPaths) {
         if let Some(hint) = upstream_skip_hint(&evaluation.planned)
             && !self.hinted_upstream_skip
         {
@@ -379,7 +379,7 @@ impl<'a> BatchPusher<'a> {
     }
 
     /// Warns of uploads that may contain parts of a private path, because they were built with one and are sent anyway.
-    fn warn_of_inputs(&mut self, evaluation: &BatchPushDecisions, batch: &QueueBatch) {
+    fn warn_of_inputs(&mut self, evaluation: &BatchEvaluation, batch: &QueueBatch) {
         let PushPolicyEvaluator { cache, store, .. } = &self.evaluator;
         let ui = &self.context.ui;
         for tooling in evaluation.private_tooling() {

@@ -7,14 +7,14 @@ use crate::machine::proxy::{ProcessEnvironment, environments};
 
 /// Both fields are empty under an unknown CI service.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct CiJobId {
+pub(crate) struct JobIdentity {
     /// The same in all steps of a job, and in no other job.
     pub(crate) job: String,
     /// The runner's *slot*, which runs one job at a time. It is the same only for jobs that cannot run at once.
     slot: String,
 }
 
-impl CiJobId {
+impl JobIdentity {
     /// Reads the identity from this process, or else from one of its ancestors, since sudo drops the variables.
     pub(crate) fn find() -> Self {
         environments()
@@ -74,14 +74,14 @@ const SERVICES: [(&[&str], &[&str]); 5] = [
 mod tests {
     use super::*;
 
-    fn gitlab(job: &str, slot: &str) -> CiJobId {
+    fn gitlab(job: &str, slot: &str) -> JobIdentity {
         let variables = [
             ("CI_JOB_ID", job),
             ("CI_RUNNER_ID", "7"),
             ("CI_CONCURRENT_ID", slot),
         ];
         let environment = variables.map(|(name, value)| (name.to_owned(), value.to_owned()));
-        CiJobId::from_environment(&environment.into()).unwrap_or_default()
+        JobIdentity::from_environment(&environment.into()).unwrap_or_default()
     }
 
     #[test]

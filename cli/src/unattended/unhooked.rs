@@ -1,5 +1,5 @@
 //! Finds in Nix's database the builds of a CI job that its post-build-hook has missed, and adds them to the job's push
-//! queue, `run`. A *mark* (`StoreCheckpoint`) is the last id that Nix gave to a path, and a time. All methods block.
+//! queue, `run`. A *mark* (`StoreMark`) is the last id that Nix gave to a path, and a time. All methods block.
 
 use std::fs::{self, File};
 use std::path::PathBuf;
@@ -9,20 +9,20 @@ use serde::{Deserialize, Serialize};
 use crate::exit::{CliError, Result};
 use crate::files;
 use crate::nix::LocalStore;
-use crate::nix::built::StoreCheckpoint;
+use crate::nix::built::StoreMark;
 use crate::unattended::run::PerRunQueues;
 
 #[derive(Clone)]
 pub(crate) struct MissedBuildFinder {
     pub(crate) run: PerRunQueues,
     pub(crate) store: LocalStore,
-    pub(crate) start: StoreCheckpoint,
+    pub(crate) start: StoreMark,
 }
 
 /// How far the store has been searched. It is saved in a file, so that it outlasts the process that has searched.
 #[derive(Serialize, Deserialize)]
 struct SearchProgress {
-    mark: StoreCheckpoint,
+    mark: StoreMark,
     /// Whether Nix has deleted a path before a search saw it, so that a build may have been missed.
     has_gaps: bool,
 }

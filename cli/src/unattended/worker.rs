@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use attic_node_core::auto_push::queue::dropped::DropCause;
+use attic_node_core::auto_push::queue::dropped::BuildDropCause;
 use attic_store::store_path::StorePath;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
@@ -212,14 +212,14 @@ fn record_outcome(
         let is_build = |path: &&StorePath| builds.contains(*path);
         queue.record_kept_local(unsent.stayed.iter().filter(is_build));
         let collected = unsent.gone.intersection(&builds).count();
-        queue.count_dropped(DropCause::Collected, collected);
+        queue.count_dropped(BuildDropCause::Collected, collected);
         for build in unsent.reserved.iter().filter(is_build) {
             queue.count_reserved(build);
         }
     }
     let mut too_old = pusher.record_outcome(&mut locked.backlog, batch, outcome);
     too_old.retain(|path| builds.contains(path));
-    queue.count_dropped(DropCause::TooOld, too_old.len());
+    queue.count_dropped(BuildDropCause::TooOld, too_old.len());
     for (path, QueueEntry { derivation, .. }) in &tried {
         let entry = locked.backlog.entries().get(path);
         for rooted in derivation.iter().chain([path]) {

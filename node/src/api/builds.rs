@@ -4,7 +4,7 @@
 //!
 //! ```text
 //! POST builds/advice    BuildAdviceRequest -> BuildAdvice
-//! POST builds/report    BuildHookReport    -> [PeerBuiltOutputs]  the awaited builds that have finished
+//! POST builds/report    BuildHookReport    -> [OfferedOutputs]  the awaited builds that have finished
 //! ```
 
 use attic_store::{CacheName, StorePath};
@@ -23,7 +23,7 @@ pub fn main_output(outputs: &[StorePath]) -> Option<&StorePath> {
 
 /// The Nix process that has started the hook.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CallingNixProcess {
+pub struct NixCommand {
     /// Its process id, which identifies it across hooks: Nix starts another hook after each remote build.
     pub id: u32,
     /// The node's caches that it substitutes from and trusts.
@@ -37,7 +37,7 @@ pub struct CallingNixProcess {
     pub push_size_max: Option<u64>,
 }
 
-impl CallingNixProcess {
+impl NixCommand {
     pub(crate) fn push_filter(&self) -> PathFilter {
         PathFilter {
             exclude: self.push_exclude.clone(),
@@ -50,7 +50,7 @@ impl CallingNixProcess {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BuildAdviceRequest {
     /// The Nix process that wants to build.
-    pub command: CallingNixProcess,
+    pub command: NixCommand,
     /// The build.
     pub outputs: BuildOutputs,
     /// Whether the build starts at once if the advice is to build. Only then does the node claim it.
@@ -69,7 +69,7 @@ pub enum BuildAdvice {
     /// A member is building it.
     Wait(BuildingMember),
     /// A member has built it.
-    Fetch(PeerBuiltOutputs),
+    Fetch(OfferedOutputs),
 }
 
 /// The member that builds a derivation.
@@ -83,7 +83,7 @@ pub struct BuildingMember {
 
 /// Outputs that a member has built.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PeerBuiltOutputs {
+pub struct OfferedOutputs {
     /// The build.
     pub outputs: BuildOutputs,
     /// The member that has built them.
@@ -98,7 +98,7 @@ pub struct PeerBuiltOutputs {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BuildHookReport {
     /// The Nix process whose hook reports.
-    pub command: CallingNixProcess,
+    pub command: NixCommand,
     /// Its builds, each with the milliseconds that it has run.
     pub running: Vec<(BuildOutputs, u64)>,
     /// The builds that the hook has postponed, because it waits for another member's outputs.

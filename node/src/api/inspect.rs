@@ -167,13 +167,13 @@ pub struct PathStorageDetails {
     pub has_bucket: bool,
     /// Why it is kept, and until when.
     #[serde(flatten)]
-    pub lifetime: PathKeepReasons,
+    pub lifetime: PathLifetime,
 }
 
 /// The paths and *pins* (names that protect a closure from expiry) that keep a path in its cache. Only the admin sees
 /// the pins that were not published to the cache's readers.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct PathKeepReasons {
+pub struct PathLifetime {
     /// The number of its pins, and of the cache's other paths that refer to it, on any member.
     pub reference_count: u64,
     /// The first few of those paths, by name.
@@ -190,21 +190,21 @@ pub struct PathKeepReasons {
     pub expiry: PathExpiry,
 }
 
-/// The figures of a [`PathKeepReasons`], for a listing.
+/// The figures of a [`PathLifetime`], for a listing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LifetimeSummary {
-    /// See [`PathKeepReasons::reference_count`].
+    /// See [`PathLifetime::reference_count`].
     pub reference_count: u64,
-    /// See [`PathKeepReasons::last_used_at`].
+    /// See [`PathLifetime::last_used_at`].
     pub last_used_at: Option<u64>,
-    /// See [`PathKeepReasons::expiry`].
+    /// See [`PathLifetime::expiry`].
     pub expiry: PathExpiry,
 }
 
 /// The response to `GET caches/{name}/lifetimes`.
 pub type LifetimesByPath = HashMap<StorePathHash, LifetimeSummary>;
 
-impl PathKeepReasons {
+impl PathLifetime {
     /// Returns the figures, without the names of referrers and pins.
     pub fn summary(&self) -> LifetimeSummary {
         LifetimeSummary {

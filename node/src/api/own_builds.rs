@@ -34,13 +34,13 @@ pub struct UnreplicatedBuilds {
     pub not_on_server_paths: u64,
     /// The servers that do not have these paths yet, by name.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub servers: BTreeMap<String, ServerLagReason>,
+    pub servers: BTreeMap<String, ServerCopyState>,
 }
 
 /// Why a server does not have some paths yet. The variants are ordered from best to worst.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum ServerLagReason {
+pub enum ServerCopyState {
     /// The server is online, and has not refused the paths.
     Copying,
     /// The server has no space for the paths.
@@ -97,7 +97,7 @@ impl UnreplicatedBuilds {
     /// Whether a client should keep waiting for copies: a path is only here, or a server is copying one.
     pub fn is_worth_waiting(&self) -> bool {
         let mut states = self.servers.values();
-        self.only_here_paths > 0 || states.any(|state| *state == ServerLagReason::Copying)
+        self.only_here_paths > 0 || states.any(|state| *state == ServerCopyState::Copying)
     }
 
     /// Adds the counts for another set of paths.
@@ -115,7 +115,7 @@ impl UnreplicatedBuilds {
     }
 
     /// Records a server's state. A server that is copying some paths and refuses others counts as copying.
-    pub(crate) fn add_server(&mut self, name: String, state: ServerLagReason) {
+    pub(crate) fn add_server(&mut self, name: String, state: ServerCopyState) {
         let known = self.servers.entry(name).or_insert(state);
         *known = state.min(*known);
     }
@@ -171,7 +171,7 @@ impl OnlyHereReason {
 /// The numbers of builds that were dropped in the last seven days.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct DroppedCounts {
+pub struct DroppedBuildCounts {
     /// Nix's collector had deleted them.
     pub collected: u64,
     /// Their pushes had failed for a week.
@@ -199,7 +199,7 @@ mod tests {
 
     #[test]
     fn a_wait_goes_on_while_any_server_gets_any_path() {
-        use ServerLagReason::{Copying, Full, Off};
+        use ServerCopyState::{Copying, Full, Off};
         for (replies, goes_on) in [
             ([("a", Off), ("b", Full)], false),
             ([("a", Off), ("b", Copying)], true),

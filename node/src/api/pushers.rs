@@ -61,7 +61,7 @@ pub struct MemberPushes {
 
 /// A candidate for resolving a node name or an id prefix that a user has typed.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct NodeIdAndName {
+pub struct KnownNode {
     /// Its id.
     #[serde(with = "text")]
     pub node: NodeId,

@@ -25,7 +25,7 @@ pub const PRIVATE_KEYS_MAX: usize = 1024;
 pub struct SharingStatus {
     /// This machine's store.
     #[serde(flatten)]
-    pub offer: OwnStoreStatus,
+    pub offer: StoreOfferStatus,
     /// Connected members that offer paths to this node.
     pub sources: u64,
     /// The memory taken by the filters, the compact summaries that tell which paths those members probably offer.
@@ -40,7 +40,7 @@ pub struct SharingStatus {
 
 /// The state of this machine's Nix store.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct OwnStoreStatus {
+pub struct StoreOfferStatus {
     /// Whether it is shared.
     #[serde(flatten)]
     pub state: ShareState,
@@ -66,7 +66,7 @@ pub struct OwnStoreStatus {
     pub packages_only: bool,
 }
 
-impl OwnStoreStatus {
+impl StoreOfferStatus {
     /// Whether local builds are offered whenever the store is.
     pub fn includes_builds(&self) -> bool {
         self.builds == Some(true) && self.cannot_sign.is_none()

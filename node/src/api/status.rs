@@ -4,7 +4,7 @@ use attic_store::CacheName;
 use serde::{Deserialize, Serialize};
 
 use crate::api::cluster::ClusterStatus;
-use crate::api::own_builds::DroppedCounts;
+use crate::api::own_builds::DroppedBuildCounts;
 use crate::api::usage::StoreUsage;
 use crate::api::{bucket, builds, health, inspect, own_builds, sharing};
 
@@ -78,7 +78,7 @@ pub struct NodeStatus {
     pub own_builds: Option<own_builds::UnreplicatedBuilds>,
     /// The builds that were dropped from the queue of automatic pushes in the last seven days.
     #[serde(default)]
-    pub dropped_builds: DroppedCounts,
+    pub dropped_builds: DroppedBuildCounts,
     /// How many builds of the last seven days were not pushed, because `--packages-only` left them out.
     #[serde(default)]
     pub stayed_builds: u64,

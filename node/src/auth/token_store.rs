@@ -16,7 +16,7 @@ use thiserror::Error;
 
 use crate::api::token::{TokenId, TokenRevoke, TokenView};
 use crate::auth::token::AuthToken;
-use crate::sys::file::{FileError, FileMode, read_list, replace_file};
+use crate::sys::file::{FileError, FileSecrecy, read_list, replace_file};
 
 /// The list of issued and revoked tokens, in memory and in one file. Writes block on the disk; reads do not.
 pub(crate) struct TokenStore {
@@ -132,7 +132,7 @@ impl TokenStore {
         let mut changed = TokenStoreContents::clone(&self.contents());
         change(&mut changed)?;
         let text = serde_json::to_string_pretty(&changed).expect("plain data") + "\n";
-        replace_file(&self.file, &text, FileMode::Secret)?;
+        replace_file(&self.file, &text, FileSecrecy::Secret)?;
         *self.contents.write() = Arc::new(changed);
         Ok(())
     }

@@ -14,7 +14,7 @@ use std::path::Path;
 use attic_store::StorePath;
 use serde::{Deserialize, Serialize};
 
-use self::hold_back::{HoldBackCause, HoldBackStatus, input_in_reason};
+use self::hold_back::{HoldBackCause, HoldBackReason, input_in_reason};
 
 mod daily_files;
 pub mod dropped;
@@ -55,7 +55,7 @@ pub struct QueueEntry {
     pub reason: Option<String>,
     /// Why the last attempt has held the path back, if it has.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub hold: Option<HoldBackStatus>,
+    pub hold: Option<HoldBackReason>,
     /// The private and quarantined paths that it was built with, if it is held back.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub held_for: DirectInputs,
@@ -78,7 +78,7 @@ impl QueueEntry {
         if self.hold.is_none()
             && let Some(reason) = &self.reason
         {
-            self.hold = HoldBackStatus::from_reason(reason);
+            self.hold = HoldBackReason::from_reason(reason);
             if let Some(input) = input_in_reason(reason) {
                 self.held_for.entry(input).or_default();
             }

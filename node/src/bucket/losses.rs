@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use parking_lot::Mutex;
 
-use crate::sys::file::{FileMode, read_list, replace_file};
+use crate::sys::file::{FileSecrecy, read_list, replace_file};
 use crate::sys::log::chain;
 
 /// Tracks the signs of data loss in the bucket, and remembers a loss across restarts. Writes block on the disk.
@@ -159,7 +159,7 @@ impl LossTracker {
     }
 
     fn save(&self, name: &str, text: &str) {
-        if let Err(error) = replace_file(&self.dir.join(name), text, FileMode::Public) {
+        if let Err(error) = replace_file(&self.dir.join(name), text, FileSecrecy::Public) {
             tracing::warn!(cause = chain(&error), "cannot save the state of the bucket");
         }
     }

@@ -25,11 +25,11 @@ use futures::StreamExt;
 use crate::bucket::clock::unix_time;
 use crate::bucket::journals::{entry_number, find_journal_end, list_entries_after};
 use crate::bucket::{ReadError, SharedBucket, fan_out, read_journal_entry, warn_unwritten};
-use crate::sys::file::{FileMode, read_list, replace_file};
+use crate::sys::file::{FileSecrecy, read_list, replace_file};
 use crate::sys::log::chain;
 
 /// The log segments in a *span* of consecutive entries of a journal, which ends with the entry at the key `last`.
-pub(crate) struct JournaledSegments {
+pub(crate) struct JournalSpan {
     pub(crate) keeper: NodeId,
     /// The key of the entry before this span; `None` at the start of the journal.
     pub(crate) after: Option<String>,
@@ -141,7 +141,7 @@ impl SharedBucket {
 
     fn save_journal_ends(&self, text: &str) {
         let file = self.dir.join(JOURNAL_ENDS_FILE);
-        if let Err(error) = replace_file(&file, text, FileMode::Public) {
+        if let Err(error) = replace_file(&file, text, FileSecrecy::Public) {
             let cause = chain(&error);
             tracing::warn!(cause, "cannot save the ends of the journals");
         }
@@ -152,7 +152,7 @@ impl SharedBucket {
     pub(crate) async fn index_new_packs(
         self: &Arc<Self>,
         keepers: &[NodeId],
-        mut on_read: impl FnMut(JournaledSegments),
+        mut on_read: impl FnMut(JournalSpan),
     ) -> Result<(), ReadError> {
         if self.read.lock().is_empty() && (keepers.is_empty() || self.own_entry.lock().is_some()) {
             // Without keepers, the loop below sends no request and would miss an outage. Without a read entry, it would
@@ -203,7 +203,7 @@ impl SharedBucket {
         keeper: NodeId,
         after: Option<String>,
         revoked_at: Option<UnixTime>,
-    ) -> Result<Option<JournaledSegments>, BucketError> {
+    ) -> Result<Option<JournalSpan>, BucketError> {
         let end = self.journal_end(&keeper);
         let from = after
             .clone()
@@ -227,7 +227,7 @@ impl SharedBucket {
         self: &Arc<Self>,
         keeper: NodeId,
         number: u64,
-    ) -> Result<Option<JournaledSegments>, BucketError> {
+    ) -> Result<Option<JournalSpan>, BucketError> {
         let from = key_before_entry(&keeper, number.saturating_sub(SAMPLE_LEN - 1));
         let page = list_entries_after(&*self.remote, &keeper, &from, 1).await?;
         let mut entries = page.objects;
@@ -244,7 +244,7 @@ impl SharedBucket {
         keeper: NodeId,
         after: Option<String>,
         entries: &[ListedObject],
-    ) -> Result<(JournaledSegments, BTreeSet<PackId>), BucketError> {
+    ) -> Result<(JournalSpan, BTreeSet<PackId>), BucketError> {
         let keys: Vec<_> = entries
             .iter()
             .map(|entry| (keeper, entry.key.clone()))
@@ -264,7 +264,7 @@ impl SharedBucket {
                 }
             }
         }
-        let span = JournaledSegments {
+        let span = JournalSpan {
             keeper,
             after,
             last: last_key(entries),

@@ -30,13 +30,13 @@ impl SharedBucket {
 
 /// A byte range of one pack that a single request reads, and the items in it.
 #[derive(Clone)]
-pub(crate) struct MergedRangeRead<T> {
+pub(crate) struct ReadRun<T> {
     pub(crate) pack: PackId,
     pub(crate) range: Range<u64>,
     pub(crate) items: Vec<(T, BucketLocation)>,
 }
 
-impl<T> MergedRangeRead<T> {
+impl<T> ReadRun<T> {
     /// Returns the bytes of one item, given the bytes of the run's entire range.
     pub(crate) fn slice_item(&self, bytes: &Bytes, location: &BucketLocation) -> Bytes {
         let start = (u64::from(location.offset) - self.range.start) as usize;
@@ -45,8 +45,8 @@ impl<T> MergedRangeRead<T> {
 }
 
 /// Groups neighbouring items into runs, which are ordered by their first item.
-pub(crate) fn group_into_runs<T>(items: Vec<(T, BucketLocation)>) -> Vec<MergedRangeRead<T>> {
-    let mut runs: Vec<MergedRangeRead<T>> = Vec::new();
+pub(crate) fn group_into_runs<T>(items: Vec<(T, BucketLocation)>) -> Vec<ReadRun<T>> {
+    let mut runs: Vec<ReadRun<T>> = Vec::new();
     for (item, location) in items {
         let range = location.range();
         let near = runs.iter_mut().rev().take(RUNS_SEARCHED_MAX).find(|run| {
@@ -60,7 +60,7 @@ pub(crate) fn group_into_runs<T>(items: Vec<(T, BucketLocation)>) -> Vec<MergedR
                 run.range.end = range.end;
                 run.items.push((item, location));
             }
-            None => runs.push(MergedRangeRead {
+            None => runs.push(ReadRun {
                 pack: location.pack,
                 range,
                 items: vec![(item, location)],
@@ -116,7 +116,7 @@ mod tests {
     fn no_request_is_longer_than_the_bound() {
         let chunk = |n| (n, location(1, n * 65_600, 65_536));
         let runs = group_into_runs((0..400).map(chunk).collect());
-        let is_short = |run: &MergedRangeRead<u32>| run.range.end - run.range.start <= RUN_LEN_MAX;
+        let is_short = |run: &ReadRun<u32>| run.range.end - run.range.start <= RUN_LEN_MAX;
         assert!(runs.iter().all(is_short));
         assert_eq!(runs.iter().map(|run| run.items.len()).sum::<usize>(), 400);
         assert!(runs.len() <= 7, "{}", runs.len());

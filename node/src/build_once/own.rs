@@ -17,7 +17,7 @@ use attic_store::{PathInfo, StorePath};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::api::builds::{BuildView, CallingNixProcess, main_output};
+use crate::api::builds::{BuildView, NixCommand, main_output};
 use crate::api::path_filter::{PathAvailability, PathFilter, UpstreamKeys};
 use crate::api::sharing::ShareState;
 use crate::auto_push::policy::local_builds::DeliveryRoute;
@@ -119,7 +119,7 @@ impl ClaimedBuilds {
     /// get its outputs: sharing is paused, an output is excluded or private, or there is no shared cache to sign it.
     pub(super) fn begin(
         &self,
-        command: &CallingNixProcess,
+        command: &NixCommand,
         outputs: &[StorePath],
         time: Duration,
     ) -> Option<(BuildId, CacheId)> {
@@ -190,7 +190,7 @@ impl ClaimedBuilds {
     }
 
     /// Records that a build is still running. Claims it if it is unknown, as when it began before the node started.
-    pub(super) fn renew(&self, command: &CallingNixProcess, outputs: &[StorePath], time: Duration) {
+    pub(super) fn renew(&self, command: &NixCommand, outputs: &[StorePath], time: Duration) {
         let mut builds = self.builds.lock();
         if let Some(own) = build_id(outputs).and_then(|build| builds.get_mut(&build)) {
             own.renewed = Instant::now();

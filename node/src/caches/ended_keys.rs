@@ -10,7 +10,7 @@ use attic_store::{CacheName, PublicKey};
 use parking_lot::{Mutex, RwLock};
 
 use crate::config::data_dir::DataDir;
-use crate::sys::file::{FileError, FileMode, read_list, replace_file};
+use crate::sys::file::{FileError, FileSecrecy, read_list, replace_file};
 use crate::sys::log::chain;
 
 /// The retired keys of all caches, in memory and in the file `ended-keys`.
@@ -90,7 +90,7 @@ impl EndedKeys {
                 .iter()
                 .map(|ended| format!("{} {}\n", ended.cache, ended.key))
                 .collect();
-            replace_file(&self.file, &text, FileMode::Public)?;
+            replace_file(&self.file, &text, FileSecrecy::Public)?;
             *saved = all;
         }
         Ok(())

@@ -13,7 +13,7 @@ use hyper::header::HeaderValue;
 use parking_lot::RwLock;
 
 /// The response to a narinfo request.
-pub(crate) struct NarinfoText {
+pub(crate) struct RenderedNarinfo {
     pub(crate) body: Bytes,
     /// Quoted strong entity tag.
     pub(crate) etag: HeaderValue,
@@ -23,7 +23,7 @@ pub(crate) struct NarinfoText {
     used: AtomicBool,
 }
 
-impl NarinfoText {
+impl RenderedNarinfo {
     pub(crate) fn new(body: String) -> Self {
         let digest = blake3::hash(body.as_bytes()).to_hex();
         Self {
@@ -74,7 +74,7 @@ pub(crate) struct NarinfoMemoryCache {
 
 #[derive(Default)]
 struct NarinfoShard {
-    entries: HashMap<NarinfoKey, Arc<NarinfoText>>,
+    entries: HashMap<NarinfoKey, Arc<RenderedNarinfo>>,
     /// The eviction order. It keeps invalidated keys, so `insert` also trims it when it is twice as long as needed.
     queue: VecDeque<NarinfoKey>,
     weight: u64,
@@ -99,7 +99,7 @@ impl NarinfoMemoryCache {
         }
     }
 
-    pub(crate) fn find(&self, key: &NarinfoKey) -> Option<Arc<NarinfoText>> {
+    pub(crate) fn find(&self, key: &NarinfoKey) -> Option<Arc<RenderedNarinfo>> {
         let shard = self.shard(key).read();
         let entry = shard.entries.get(key)?;
         if !entry.used.load(Ordering::Relaxed) {
@@ -117,7 +117,7 @@ impl NarinfoMemoryCache {
     pub(crate) fn keep(
         &self,
         key: NarinfoKey,
-        rendered: Arc<NarinfoText>,
+        rendered: Arc<RenderedNarinfo>,
         epoch: InvalidationEpoch,
     ) {
         let mut shard = self.shard(&key).write();
@@ -148,7 +148,7 @@ impl NarinfoMemoryCache {
 }
 
 impl NarinfoShard {
-    fn insert(&mut self, key: NarinfoKey, rendered: Arc<NarinfoText>, weight_max: u64) {
+    fn insert(&mut self, key: NarinfoKey, rendered: Arc<RenderedNarinfo>, weight_max: u64) {
         self.weight += rendered.weight();
         match self.entries.insert(key, rendered) {
             Some(old) => self.weight -= old.weight(),
@@ -190,8 +190,8 @@ mod tests {
         )
     }
 
-    fn rendered(len: usize) -> Arc<NarinfoText> {
-        Arc::new(NarinfoText::new("x".repeat(len)))
+    fn rendered(len: usize) -> Arc<RenderedNarinfo> {
+        Arc::new(RenderedNarinfo::new("x".repeat(len)))
     }
 
     #[test]

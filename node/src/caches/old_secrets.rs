@@ -8,7 +8,7 @@
 use attic_store::{CacheName, SecretKey};
 
 use crate::caches::{Cache, CacheRegistry};
-use crate::sys::file::{FileError, FileMode, read_secret, remove_file, replace_file};
+use crate::sys::file::{FileError, FileSecrecy, read_secret, remove_file, replace_file};
 use crate::sys::log::chain;
 
 impl CacheRegistry {
@@ -41,7 +41,7 @@ impl CacheRegistry {
             return remove_file(&path);
         }
         let lines = cache.old_secrets.iter().map(|old| old.to_text() + "\n");
-        replace_file(&path, &lines.collect::<String>(), FileMode::Secret)
+        replace_file(&path, &lines.collect::<String>(), FileSecrecy::Secret)
     }
 }
 

@@ -22,7 +22,7 @@ use parking_lot::{Mutex, RwLock};
 
 use crate::caches::audience::PrivateCacheId;
 use crate::config::data_dir::DataDir;
-use crate::sys::file::{FileError, FileMode};
+use crate::sys::file::{FileError, FileSecrecy};
 
 /// The history of all private caches: complete in memory, and appended to the file `private-paths`.
 pub(crate) struct PrivatePathHistory {
@@ -123,7 +123,7 @@ impl PrivatePathHistory {
         let mut file = OpenOptions::new()
             .append(true)
             .create(true)
-            .mode(FileMode::Secret as u32)
+            .mode(FileSecrecy::Secret as u32)
             .open(&self.file)?;
         if file.metadata()?.len() == 0 {
             sync_parent(&self.file)?;

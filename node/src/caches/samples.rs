@@ -15,9 +15,9 @@ use crate::sys::random::random;
 
 /// The most recent samples, each with its cache's `serial` (an id within this process) and its NAR.
 #[derive(Default)]
-pub(crate) struct SubstitutionProbes(Mutex<VecDeque<(u32, PathInfo, Bytes)>>);
+pub(crate) struct SamplePaths(Mutex<VecDeque<(u32, PathInfo, Bytes)>>);
 
-impl SubstitutionProbes {
+impl SamplePaths {
     /// Creates and signs a sample. The caller chooses nothing about the path, so any reader may request one.
     pub(crate) fn create(&self, cache: &Cache) -> StorePath {
         let nar = nar_of_file(HEXLOWER.encode(&random::<16>()).as_bytes());

@@ -8,7 +8,7 @@ use serde::de::Error;
 
 use crate::caches::settings::CacheSettings;
 use crate::caches::{CacheError, CacheRegistry};
-use crate::sys::file::{FileError, FileMode, read_file, remove_file, replace_file};
+use crate::sys::file::{FileError, FileSecrecy, read_file, remove_file, replace_file};
 use crate::sys::log::chain;
 
 impl CacheRegistry {
@@ -33,7 +33,7 @@ impl CacheRegistry {
         settings: &CacheSettings,
     ) -> Result<(), FileError> {
         let file = self.dir.cache_settings(name);
-        replace_file(&file, &to_toml(settings), FileMode::Public)?;
+        replace_file(&file, &to_toml(settings), FileSecrecy::Public)?;
         self.write_copy(name, settings);
         Ok(())
     }
@@ -45,7 +45,7 @@ impl CacheRegistry {
         if read_file(&file).is_ok_and(|copy| copy == text) {
             return;
         }
-        if let Err(error) = replace_file(&file, &text, FileMode::Public) {
+        if let Err(error) = replace_file(&file, &text, FileSecrecy::Public) {
             tracing::debug!(cache = %name, cause = chain(&error), "write backup of cache settings");
         }
     }

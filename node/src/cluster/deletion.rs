@@ -56,8 +56,8 @@ impl LogFreshness {
     }
 }
 
-fn by_age(sync: LogFreshness, clock_lead: Option<Duration>) -> Result<(), DeletionBlocked> {
-    match (sync, clock_lead) {
+fn by_age(freshness: LogFreshness, clock_lead: Option<Duration>) -> Result<(), DeletionBlocked> {
+    match (freshness, clock_lead) {
         (LogFreshness::Disconnected, _) => Err(DeletionBlocked::Disconnected),
         (LogFreshness::Behind, _) => Err(DeletionBlocked::LogsNotCompared),
         (LogFreshness::InSync, None) => Err(DeletionBlocked::ClockUnconfirmed),
@@ -77,7 +77,7 @@ mod tests {
     fn age_counts_only_with_current_logs_and_a_confirmed_clock() {
         let right = Some(Duration::ZERO);
         let wrong = Some(2 * CLOCK_LEAD_MAX);
-        for (sync, clock_lead, expected) in [
+        for (freshness, clock_lead, expected) in [
             (LogFreshness::InSync, right, Ok(())),
             (
                 LogFreshness::InSync,
@@ -107,9 +107,9 @@ mod tests {
             ),
         ] {
             assert_eq!(
-                by_age(sync, clock_lead),
+                by_age(freshness, clock_lead),
                 expected,
-                "{sync:?}, {clock_lead:?}"
+                "{freshness:?}, {clock_lead:?}"
             );
         }
     }

@@ -47,7 +47,7 @@ use zeroize::Zeroizing;
 
 use crate::config::data_dir::DataDir;
 use crate::sys::file::{
-    FileError, FileMode, make_dir, read_file, read_list, read_secret, remove_file, replace_file,
+    FileError, FileSecrecy, make_dir, read_file, read_list, read_secret, remove_file, replace_file,
 };
 use crate::sys::log::chain;
 use crate::sys::task::blocking;
@@ -136,7 +136,7 @@ impl ClusterFiles {
         for dir in [self.path(OWNERS), self.path(READERS), self.log_dir()] {
             make_dir(&dir)?;
         }
-        self.write(GENESIS, &credentials.genesis.encode(), FileMode::Public)?;
+        self.write(GENESIS, &credentials.genesis.encode(), FileSecrecy::Public)?;
         if let Some(key) = &credentials.cluster_key {
             self.write_cluster_key(key)?;
             self.write_backup(key.clone(), credentials.genesis.clone())?;
@@ -162,7 +162,7 @@ impl ClusterFiles {
     pub(crate) fn write_cluster_key(&self, key: &ClusterKey) -> Result<()> {
         let text = Zeroizing::new(key.to_text() + "\n");
         let path = self.path(CLUSTER_KEY);
-        Ok(replace_file(&path, &text, FileMode::Secret)?)
+        Ok(replace_file(&path, &text, FileSecrecy::Secret)?)
     }
 
     pub(crate) fn remove_cluster_key(&self) -> Result<()> {
@@ -181,13 +181,13 @@ impl ClusterFiles {
         let text = Zeroizing::new(backup.to_text());
         let file = self.path(BACKUP);
         if !read_secret(&file).is_ok_and(|old| *Zeroizing::new(old) == *text) {
-            replace_file(&file, &text, FileMode::Secret)?;
+            replace_file(&file, &text, FileSecrecy::Secret)?;
         }
         Ok(())
     }
 
     pub(crate) fn write_certificate(&self, certificate: &Signed<Certificate>) -> Result<()> {
-        self.write(CERTIFICATE, &certificate.encode(), FileMode::Public)
+        self.write(CERTIFICATE, &certificate.encode(), FileSecrecy::Public)
     }
 
     /// Saves the keys of owned caches before this node leaves the cluster.
@@ -274,7 +274,7 @@ impl ClusterFiles {
 
     pub(crate) fn write_invites(&self, invites: &InviteTable) -> Result<()> {
         let bytes = postcard::to_stdvec(invites).expect("plain data");
-        self.write(INVITES, &bytes, FileMode::Secret)
+        self.write(INVITES, &bytes, FileSecrecy::Secret)
     }
 
     /// Reads the list of the open tickets that this node has printed. The tickets stay valid if the list is lost.
@@ -287,7 +287,7 @@ impl ClusterFiles {
 
     pub(crate) fn write_open_tickets(&self, tickets: &BTreeMap<NodeId, InviteTerms>) -> Result<()> {
         let bytes = postcard::to_stdvec(tickets).expect("plain data");
-        self.write(OPEN_TICKETS, &bytes, FileMode::Secret)
+        self.write(OPEN_TICKETS, &bytes, FileSecrecy::Secret)
     }
 
     /// Reads the seed of a cache's owner key. Returns `None` if this node has no file for it.
@@ -353,7 +353,7 @@ impl ClusterFiles {
     }
 
     pub(crate) fn write_text(&self, name: &str, text: &str) -> Result<(), FileError> {
-        replace_file(&self.path(name), text, FileMode::Public)
+        replace_file(&self.path(name), text, FileSecrecy::Public)
     }
 
     /// Runs `write_text` on the blocking pool. The write continues if the future is dropped.
@@ -382,14 +382,14 @@ impl ClusterFiles {
     }
 
     /// Replaces a small file, durably.
-    fn write(&self, name: &str, bytes: &[u8], secrecy: FileMode) -> Result<()> {
+    fn write(&self, name: &str, bytes: &[u8], secrecy: FileSecrecy) -> Result<()> {
         let line = Zeroizing::new(BASE64.encode(bytes) + "\n");
         Ok(replace_file(&self.path(name), &line, secrecy)?)
     }
 
     fn write_key(&self, dir: &str, cache: &CacheId, key: &[u8]) -> Result<()> {
         make_dir(&self.path(dir))?;
-        self.write(&format!("{dir}/{cache}"), key, FileMode::Secret)
+        self.write(&format!("{dir}/{cache}"), key, FileSecrecy::Secret)
     }
 }
 

@@ -21,11 +21,11 @@ use attic_p2p::replica::{Replica, ReplicaSetup};
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{mpsc, watch};
 
-use crate::cluster::caches::apply::LocalCacheUpdater;
+use crate::cluster::caches::applier::DirectoryApplier;
 use crate::cluster::caches::configs::CacheConfigWriter;
 use crate::cluster::directory::events::ClusterEvents;
 use crate::cluster::directory::log::LogFiles;
-use crate::cluster::directory::log::reserve::FreeSpaceFloor;
+use crate::cluster::directory::log::reserve::DiskReserve;
 use crate::cluster::directory::view::DirectoryView;
 use crate::cluster::error::ClusterStartError;
 use crate::cluster::exchange::ChunkExchange;
@@ -49,10 +49,10 @@ use crate::cluster::paths::retention::PathRetention;
 use crate::cluster::replica::driver::{
     PENDING_MAX, ReactorQueues, ReplicaDriver, ReplicationCounters,
 };
-use crate::cluster::replica::member_records::MemberAnnouncer;
+use crate::cluster::replica::member_records::MemberRecords;
 use crate::cluster::replica::writer::LogWriter;
 use crate::cluster::requests::finder::PathFinder;
-use crate::cluster::requests::push_notices::PushWatchRegistry;
+use crate::cluster::requests::push_notices::PushNotices;
 use crate::cluster::requests::startup_sync::{StartupSync, run_startup_sync};
 use crate::cluster::tasks::ClusterTasks;
 use crate::config::ClusterConfig;
@@ -82,14 +82,14 @@ pub(crate) struct StartedCluster {
 #[derive(Clone)]
 pub(crate) struct LogWritingComponents {
     pub(crate) writer: Arc<LogWriter>,
-    pub(crate) member_records: Arc<MemberAnnouncer>,
+    pub(crate) member_records: Arc<MemberRecords>,
     pub(crate) promises: Arc<PromiseLedger>,
     pub(crate) announcer: Arc<PathAnnouncer>,
     pub(crate) attachments: Arc<AttachmentTracker>,
     pub(crate) retention: Arc<PathRetention>,
     pub(crate) planner: Arc<PathPlanner>,
     pub(crate) configs: Arc<CacheConfigWriter>,
-    pub(crate) applier: Arc<LocalCacheUpdater>,
+    pub(crate) applier: Arc<DirectoryApplier>,
 }
 
 impl LogWritingComponents {
@@ -102,7 +102,7 @@ impl LogWritingComponents {
         let ClusterContext { local, view, .. } = context;
         let members = Arc::clone(&writer.keys.members);
         let writer = Arc::new(writer);
-        let member_records = MemberAnnouncer::new(
+        let member_records = MemberRecords::new(
             writer.clone(),
             members.clone(),
             view.clone(),
@@ -127,7 +127,7 @@ impl LogWritingComponents {
         let planner = PathPlanner::new(announcer.clone(), attachments.clone(), retention.clone());
         let planner = Arc::new(planner);
         Self {
-            applier: Arc::new(LocalCacheUpdater::new(configs.clone(), planner.clone())),
+            applier: Arc::new(DirectoryApplier::new(configs.clone(), planner.clone())),
             member_records: Arc::new(member_records),
             writer,
             promises,
@@ -143,7 +143,7 @@ impl LogWritingComponents {
 pub(crate) enum StartReason {
     Founded,
     /// The node has never caught up with the logs, and has these addresses from its *ticket* (invitation). It does not
-    /// *adopt* the cluster's caches, that is, create them locally, until [`LocalCacheUpdater::start_adopting`].
+    /// *adopt* the cluster's caches, that is, create them locally, until [`DirectoryApplier::start_adopting`].
     Joining(Vec<Multiaddr>),
     /// The node has restored all logs from the S3 bucket. As with `Joining`, it adopts no caches yet.
     Rebuilt,
@@ -236,7 +236,7 @@ pub(crate) async fn start(
     tasks.start_worker(PeerExchange::new(&context));
     tasks.start_worker(MemberListUpdater::new(&context, &addresses));
     let finder = Arc::new(PathFinder {
-        notices: Arc::new(PushWatchRegistry::new(context.clone())),
+        notices: Arc::new(PushNotices::new(context.clone())),
         context: context.clone(),
         sync: StartupSync(has_synced),
         deadline: config.deadline,
@@ -286,7 +286,7 @@ fn load(
     let files = ClusterFiles::new(&local.data);
     let mut log =
         LogFiles::open(&files.log_dir(), identity.node_id()).map_err(ClusterStartError::Log)?;
-    log.reserve = FreeSpaceFloor::for_store(&local.store);
+    log.reserve = DiskReserve::for_store(&local.store);
     let mut keyring = Keyring::new(credentials.genesis.cluster_id());
     for (cache, key) in files.epoch_keys()? {
         keyring.insert(cache, key);

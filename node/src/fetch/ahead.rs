@@ -69,7 +69,7 @@ struct PlanRunner {
     resolver: Arc<PathResolver>,
     memory: Arc<Semaphore>,
     in_transfer: Arc<Semaphore>,
-    restores: Mutex<EarlierRunLookups>,
+    restores: Mutex<PlanRestoreState>,
 }
 
 /// A request for a NAR, with its path if the URL names that.
@@ -77,7 +77,7 @@ type NarRequest = (NarHash, Option<StorePathHash>);
 
 /// Counts the running `restore` tasks, and keeps the NAR requests that arrive meanwhile, to replay them on the plan.
 #[derive(Default)]
-struct EarlierRunLookups {
+struct PlanRestoreState {
     running: usize,
     requests: Vec<NarRequest>,
 }

@@ -76,7 +76,7 @@ pub(crate) struct Downloads {
 
 /// The *generation*: a counter that changes whenever a download leaves the spool, and so may have reached the store.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) struct EndedDownloadCount(u64);
+pub(crate) struct SpoolGeneration(u64);
 
 impl Downloads {
     /// Creates the downloads of a node. `spool_dir` should be on the file system of the store.
@@ -247,15 +247,15 @@ impl Downloads {
     }
 
     /// Callers take the generation before a lookup in the store, and pass it to [`Downloads::may_be_stored_since`].
-    pub(crate) fn generation(&self) -> EndedDownloadCount {
-        EndedDownloadCount(self.table.lock().ended_count)
+    pub(crate) fn generation(&self) -> SpoolGeneration {
+        SpoolGeneration(self.table.lock().ended_count)
     }
 
     /// Stores the selected NARs that are verified, and returns whether a second lookup in the store may succeed.
     /// Call this before reporting a miss, because a NAR that was already delivered may still wait in the spool.
     pub(crate) async fn may_be_stored_since(
         &self,
-        generation: EndedDownloadCount,
+        generation: SpoolGeneration,
         is_selected: impl Fn(&DownloadSpec) -> bool,
     ) -> bool {
         self.store_verified(is_selected, STORE_FOR_CLIENT_MAX).await;

@@ -17,7 +17,7 @@ use tokio::time::timeout;
 
 use crate::api::diagnosis::MissReason;
 use crate::caches::Cache;
-use crate::caches::samples::SubstitutionProbes;
+use crate::caches::samples::SamplePaths;
 use crate::cluster::directory::view::DirectoryView;
 use crate::cluster::slot::ClusterSlot;
 use crate::fetch::download::Downloads;
@@ -32,7 +32,7 @@ use crate::fetch::source::nix_stores::NixStoreSource;
 use crate::fetch::source::own_store::OwnStoreSource;
 use crate::fetch::source::peers::PeerSource;
 use crate::fetch::source::race::RaceSourceFinder;
-use crate::fetch::source::race::sides::RaceSources;
+use crate::fetch::source::race::sides::RaceSides;
 use crate::fetch::source::upstream::UpstreamSource;
 use crate::fetch::source::{LookupFuture, PathSource};
 use crate::local_node::LocalNode;
@@ -50,7 +50,7 @@ pub(crate) mod nar;
 pub(crate) struct PathResolver {
     pub(crate) local: Arc<LocalNode>,
     pub(crate) downloads: Arc<Downloads>,
-    pub(crate) samples: Arc<SubstitutionProbes>,
+    pub(crate) samples: Arc<SamplePaths>,
     pub(crate) upstreams: Arc<UpstreamSource>,
     pub(crate) cluster: ClusterSlot<Arc<ClusterSources>>,
 }
@@ -235,7 +235,7 @@ impl PathResolver {
         cache: &Arc<Cache>,
         path: &RemotePath,
         own: OwnNixStoreUse,
-    ) -> Option<RaceSources> {
+    ) -> Option<RaceSides> {
         let races = &self.cluster.get()?.races;
         match own {
             OwnNixStoreUse::Hidden => races.sources_for_own_client(cache, path).await,

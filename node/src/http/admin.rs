@@ -18,7 +18,7 @@ use serde::Deserialize;
 
 use crate::api::ErrorKind;
 use crate::api::failure::Failure;
-use crate::api::pushers::{MemberPushes, NodeIdAndName};
+use crate::api::pushers::{KnownNode, MemberPushes};
 use crate::api::report::gc_progress;
 use crate::api::rights::Rights;
 use crate::api::{
@@ -422,7 +422,7 @@ async fn pushed_by_member(
     }))
 }
 
-async fn known_nodes(server: AppState, name: Path<String>) -> ApiResult<Vec<NodeIdAndName>> {
+async fn known_nodes(server: AppState, name: Path<String>) -> ApiResult<Vec<KnownNode>> {
     let cache = server.cache(&name)?;
     let known = blocking(move || pushers::known_nodes(&server.services, &cache));
     Ok(Json(known.await?))

@@ -153,7 +153,7 @@ async fn missing_paths(server: AppState, request: Request) -> Result<Json<Value>
 }
 
 #[derive(Deserialize)]
-struct UploadMetadata {
+struct UploadedPath {
     cache: String,
     store_path_hash: StorePathHash,
     store_path: String,
@@ -219,7 +219,7 @@ async fn upload_path(
 }
 
 /// Returns the upload's metadata if a header has it, or else the length of the body's preamble that has it.
-fn read_upload_headers(headers: &HeaderMap) -> Result<(Option<UploadMetadata>, u64), Failure> {
+fn read_upload_headers(headers: &HeaderMap) -> Result<(Option<UploadedPath>, u64), Failure> {
     if let Some(len) = headers.get(PREAMBLE_LEN_HEADER) {
         return match len.to_str().map(str::parse) {
             Ok(Ok(len @ ..=PREAMBLE_LEN_MAX)) => Ok((None, len)),
@@ -235,7 +235,7 @@ fn read_upload_headers(headers: &HeaderMap) -> Result<(Option<UploadMetadata>, u
     Ok((Some(parse_metadata(info.as_bytes())?), 0))
 }
 
-fn parse_metadata(text: &[u8]) -> Result<UploadMetadata, Failure> {
+fn parse_metadata(text: &[u8]) -> Result<UploadedPath, Failure> {
     serde_json::from_slice(text)
         .map_err(|error| Failure::bad_request(format_args!("upload info: {error}")))
 }
@@ -260,7 +260,7 @@ pub(crate) fn parse_bodies(body: &[u8]) {
 fn store_path(
     server: &Arc<HttpServer>,
     (caller, cache): (&Caller, &Arc<Cache>),
-    path: UploadMetadata,
+    path: UploadedPath,
     nar_len: Option<u64>,
     body: &mut dyn Read,
 ) -> Result<(ImportedNar, LocalPublishOutcome), Failure> {
@@ -284,7 +284,7 @@ fn store_path(
     Ok((imported, publication))
 }
 
-fn path_info(path: &UploadMetadata, store_dir: &StoreDir) -> Result<PathInfo, Failure> {
+fn path_info(path: &UploadedPath, store_dir: &StoreDir) -> Result<PathInfo, Failure> {
     let invalid_field = |field: &str, error: &dyn std::fmt::Display| {
         Failure::bad_request(format_args!("{field}: {error}"))
     };

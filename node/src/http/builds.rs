@@ -7,7 +7,7 @@ use axum::extract::Request;
 use axum::routing::post;
 use axum::{Json, Router};
 
-use crate::api::builds::{BuildAdvice, PeerBuiltOutputs};
+use crate::api::builds::{BuildAdvice, OfferedOutputs};
 use crate::http::request::{ApiResult, AppState};
 use crate::http::state::HttpServer;
 
@@ -27,7 +27,7 @@ async fn advice(server: AppState, request: Request) -> ApiResult<BuildAdvice> {
 }
 
 /// Takes the hook's periodic report, which renews its claims on builds. Returns the awaited builds that have finished.
-async fn report(server: AppState, request: Request) -> ApiResult<Vec<PeerBuiltOutputs>> {
+async fn report(server: AppState, request: Request) -> ApiResult<Vec<OfferedOutputs>> {
     let report = server.read_json(request).await?;
     let cluster = server.services.cluster.get();
     let offers = cluster.map(|cluster| cluster.builds.report(report));

@@ -16,7 +16,7 @@ use tokio::time::timeout;
 use crate::api::ErrorKind;
 use crate::api::failure::Failure;
 use crate::http::state::HttpServer;
-use crate::sys::decode::{BodyDecodeError, CompressionFormat, decode_small};
+use crate::sys::decode::{BodyDecodeError, ContentEncoding, decode_small};
 use crate::sys::pipe::{BodyReader, PipeMessage};
 use crate::sys::task::blocking;
 
@@ -73,7 +73,7 @@ impl LimitedBody {
     }
 
     /// Reads the whole body and decodes it. The limit applies to both forms.
-    pub(crate) async fn decode(mut self, encoding: CompressionFormat) -> Result<Bytes, Failure> {
+    pub(crate) async fn decode(mut self, encoding: ContentEncoding) -> Result<Bytes, Failure> {
         let decoded = decode_small(encoding, self.read().await?, self.len_max).await;
         decoded.map_err(|error| match error {
             BodyDecodeError::Damaged(_) => incomplete(),
@@ -144,12 +144,12 @@ pub(crate) fn content_length(headers: &HeaderMap) -> Option<u64> {
     headers.get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok()
 }
 
-pub(crate) fn content_encoding(headers: &HeaderMap) -> Result<CompressionFormat, Failure> {
+pub(crate) fn content_encoding(headers: &HeaderMap) -> Result<ContentEncoding, Failure> {
     let Some(value) = headers.get(CONTENT_ENCODING) else {
-        return Ok(CompressionFormat::Identity);
+        return Ok(ContentEncoding::Identity);
     };
     let name = value.to_str().unwrap_or("?");
-    CompressionFormat::from_content_encoding(name).ok_or_else(|| {
+    ContentEncoding::from_content_encoding(name).ok_or_else(|| {
         let message = format!("content encoding {name:.32} is not supported");
         Failure::new(ErrorKind::Unsupported, message)
     })

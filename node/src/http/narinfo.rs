@@ -15,7 +15,7 @@ use tokio::time::{sleep, timeout};
 use crate::api::diagnosis::MissReason;
 use crate::caches::Cache;
 use crate::caches::nar_file::{NarFileName, NarSuffix};
-use crate::caches::narinfo_memory::NarinfoText;
+use crate::caches::narinfo_memory::RenderedNarinfo;
 use crate::fetch::download::spec::DownloadSpec;
 use crate::fetch::resolve::hold::{NARINFO_HOLD_MAX, RETRY_EVERY};
 use crate::fetch::resolve::{Miss, OwnNixStoreUse};
@@ -189,7 +189,7 @@ async fn from_source(
         // The pusher will now skip this path, so the node has to fetch it from the upstream to store it.
         server.services.upstream_downloads.start(cache, path);
     }
-    let rendered = NarinfoText::new(narinfo.print(&cache.settings.store_dir));
+    let rendered = RenderedNarinfo::new(narinfo.print(&cache.settings.store_dir));
     Ok(respond(server, cache, &rendered, &head.headers, origin))
 }
 
@@ -199,7 +199,7 @@ fn render(
     cache: &Cache,
     hash: &StorePathHash,
     is_zstd: bool,
-) -> Result<Option<Arc<NarinfoText>>, StoreError> {
+) -> Result<Option<Arc<RenderedNarinfo>>, StoreError> {
     let local = &server.local;
     let key = (cache.serial, *hash);
     // The epoch, a change counter, is taken first, so that `keep` discards the text if the path changes meanwhile.
@@ -215,7 +215,9 @@ fn render(
     } else {
         plain_narinfo(row.info)
     };
-    let rendered = Arc::new(NarinfoText::new(narinfo.print(&cache.settings.store_dir)));
+    let rendered = Arc::new(RenderedNarinfo::new(
+        narinfo.print(&cache.settings.store_dir),
+    ));
     if is_zstd {
         local.narinfos.keep(key, Arc::clone(&rendered), epoch);
     }
@@ -261,7 +263,7 @@ fn serve_hit(
     server: &HttpServer,
     cache: &Cache,
     hash: &StorePathHash,
-    rendered: &NarinfoText,
+    rendered: &RenderedNarinfo,
     request: &HeaderMap,
 ) -> Response<Body> {
     let now = unix_now();
@@ -275,7 +277,7 @@ fn serve_hit(
 fn respond(
     server: &HttpServer,
     cache: &Cache,
-    rendered: &NarinfoText,
+    rendered: &RenderedNarinfo,
     request: &HeaderMap,
     origin: Origin,
 ) -> Response<Body> {

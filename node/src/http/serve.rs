@@ -20,7 +20,7 @@ use crate::http::client::{ConnectedClient, HasClientIp};
 use crate::http::connection::{
     ConnectionActivity, ConnectionState, ConnectionTimeouts, TrackedStream,
 };
-use crate::http::{ConnectionService, ListenerHandler};
+use crate::http::{ConnectionService, HttpEndpoint};
 use crate::local_node::LocalNode;
 use crate::sys::log::chain;
 use crate::sys::task::log_panic;
@@ -30,7 +30,7 @@ use crate::sys::task::log_panic;
 /// Dropping the future closes all connections at once.
 pub(crate) async fn serve<L: Listener<Addr: HasClientIp>>(
     mut listener: L,
-    endpoint: ListenerHandler,
+    endpoint: HttpEndpoint,
     connections_max: usize,
     mut stop: watch::Receiver<bool>,
 ) {
@@ -58,7 +58,7 @@ fn sweep_period(timeouts: &ConnectionTimeouts) -> Duration {
 /// The connections of one listener.
 struct ListenerConnections {
     local: Arc<LocalNode>,
-    endpoint: ListenerHandler,
+    endpoint: HttpEndpoint,
     max: usize,
     timeouts: ConnectionTimeouts,
     http: http1::Builder,
@@ -69,7 +69,7 @@ struct ListenerConnections {
 }
 
 impl ListenerConnections {
-    fn new(endpoint: ListenerHandler, max: usize) -> Self {
+    fn new(endpoint: HttpEndpoint, max: usize) -> Self {
         let config = &endpoint.server.local.config.http;
         let mut http = http1::Builder::new();
         http.timer(TokioTimer::new())

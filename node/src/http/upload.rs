@@ -34,7 +34,7 @@ use crate::local_node::LocalNode;
 use crate::service::Services;
 use crate::service::errors::no_such_cache;
 use crate::service::push::upload::{COMPRESSIONS, store_nar};
-use crate::sys::decode::CompressionFormat;
+use crate::sys::decode::ContentEncoding;
 use crate::sys::task::blocking;
 
 /// Handles a `PUT` to the target `name`. An upload becomes visible only when it is complete.
@@ -220,7 +220,7 @@ async fn put_nar(
     head: &Parts,
     body: LimitedBody,
 ) -> Result<(), Failure> {
-    if content_encoding(&head.headers)? != CompressionFormat::Identity {
+    if content_encoding(&head.headers)? != ContentEncoding::Identity {
         let message = "a NAR is compressed by its file name, not by Content-Encoding";
         return Err(Failure::new(ErrorKind::Unsupported, message));
     }

@@ -18,7 +18,7 @@ use crate::cluster::directory::view::DirectoryView;
 use crate::cluster::paths::debug_links;
 use crate::cluster::replica::change_error::log_failure;
 use crate::cluster::replica::writer::{HasLogWriter, PendingCommit};
-use crate::jobs::state::JobContext;
+use crate::jobs::context::JobContext;
 use crate::local_node::LocalNode;
 use crate::local_node::attachments::{LOGS, REALISATIONS, realised_path};
 use crate::local_node::rows::for_each_row;

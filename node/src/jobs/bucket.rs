@@ -1,7 +1,7 @@
 //! Makes the cluster's paths *durable* by storing them in the S3 bucket, where they survive the loss of all nodes.
 //!
-//! A *keeper* is a member that may write to the bucket. It [uploads](write_behind) its [`backlog`] of paths as
-//! [packs](packing) (bundles of chunks), sized by `upload_size`, after `missing_nars` has fetched the NARs that it does
+//! A *keeper* is a member that may write to the bucket. It [uploads](uploader) its [`backlog`] of paths as
+//! [packs](packing) (bundles of chunks), sized by `upload_size`, after `nar_downloader` has fetched the NARs that it does
 //! not store. Clients can [`wait`] for that. Its [`journal`], a series of objects in the bucket, lists the packs and
 //! has a copy of the cluster's *logs*, the members' signed records.
 //!
@@ -17,7 +17,7 @@ use crate::cluster::tasks::ClusterTasks;
 use crate::jobs::bucket::collect::{BucketCollector, PeriodicCollector};
 use crate::jobs::bucket::index::BucketIndexer;
 use crate::jobs::bucket::scrub::BucketScrubber;
-use crate::jobs::bucket::write_behind::WriteBehindWorker;
+use crate::jobs::bucket::uploader::WriteBehindWorker;
 
 pub(crate) mod backlog;
 pub(crate) mod check;
@@ -26,15 +26,15 @@ pub(crate) mod index;
 pub(crate) mod journal;
 pub(crate) mod journal_logs;
 mod lost_paths;
-mod missing_nars;
 mod missing_segments;
+mod nar_downloader;
 mod packing;
 mod reupload_list;
 mod rewrite;
 pub(crate) mod scrub;
 mod upload_size;
+pub(crate) mod uploader;
 pub(crate) mod wait;
-pub(crate) mod write_behind;
 
 pub(crate) fn start(tasks: &ClusterTasks, collector: &Arc<BucketCollector>) {
     let writer = &collector.writer;

@@ -10,7 +10,7 @@ use attic_p2p::ids::CacheId;
 use attic_store::{CacheName, EvictDecision, StorePathHash};
 
 use crate::cluster::paths::eviction::eviction_clearance;
-use crate::jobs::state::JobContext;
+use crate::jobs::context::JobContext;
 
 /// Installs the callbacks. The first decides whether a path may be evicted, and if so remembers its last use for
 /// expiry. The second looks in the bucket for the paths that may be evicted only if they are there.

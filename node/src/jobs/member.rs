@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use crate::cluster::caches::apply::step_runner::StepRetrier;
+use crate::cluster::caches::applier::step_runner::StepRetrier;
 use crate::cluster::network::addresses::AddressBook;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::names::NodeNames;

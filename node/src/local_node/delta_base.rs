@@ -5,17 +5,17 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use attic_p2p::wire::DeltaBaseId;
+use attic_p2p::wire::DeltaBaseName;
 use attic_store::delta::{BaseRegion, chunk_regions};
 use attic_store::manifest::ManifestEntry;
 use attic_store::{ChunkId, NarReader, PathInfo, Store};
 
-use crate::nix_store::checks::{CheckLevel, CheckOutcome, VerifiedPath};
+use crate::nix_store::checks::{CheckLevel, CheckOutcome, CheckedPath};
 use crate::nix_store::{LocalNixStore, SEARCHED_LEN_MAX};
 
 /// An open base NAR, in the node's store or in the machine's Nix store.
 pub(crate) struct DeltaBase {
-    pub(crate) name: DeltaBaseId,
+    pub(crate) name: DeltaBaseName,
     pub(crate) size: u64,
     storage: BaseStorage,
 }
@@ -23,7 +23,7 @@ pub(crate) struct DeltaBase {
 enum BaseStorage {
     /// The reader keeps the NAR from being collected.
     Store(NarReader),
-    NixStore(Arc<VerifiedPath>),
+    NixStore(Arc<CheckedPath>),
 }
 
 /// Why a base cannot be opened.
@@ -64,7 +64,7 @@ impl DeltaBase {
 
     fn new(info: &PathInfo, storage: BaseStorage) -> Self {
         Self {
-            name: DeltaBaseId {
+            name: DeltaBaseName {
                 path: *info.path.hash(),
                 nar: info.nar_hash,
             },
@@ -91,7 +91,7 @@ impl DeltaBase {
 
     /// Finds the region that matches piece `number` (512 KiB each) of a newer NAR. This goes by file names, which only
     /// a base in the Nix store has.
-    pub(crate) fn piece_region(&self, newer: &VerifiedPath, number: u64) -> Option<BaseRegion> {
+    pub(crate) fn piece_region(&self, newer: &CheckedPath, number: u64) -> Option<BaseRegion> {
         match &self.storage {
             BaseStorage::NixStore(checked) => newer.region_in(checked, number),
             BaseStorage::Store(_) => None,

@@ -8,7 +8,7 @@ use attic_p2p::record::NarTag;
 use attic_store::{CacheName, StorePathHash};
 use parking_lot::Mutex;
 
-use crate::sys::file::{FileError, FileMode, make_dir, read_list, remove_file, replace_file};
+use crate::sys::file::{FileError, FileSecrecy, make_dir, read_list, remove_file, replace_file};
 
 /// Paths, each with the time of its quarantine in seconds since 1970.
 pub(crate) type QuarantineTimes = BTreeMap<StorePathHash, u64>;
@@ -111,7 +111,7 @@ impl RemovalLists {
         lines.extend(read(file)?.lines().map(str::to_owned));
         lines.truncate(len_max);
         make_dir(&self.dir)?;
-        replace_file(file, &lines.join("\n"), FileMode::Secret)
+        replace_file(file, &lines.join("\n"), FileSecrecy::Secret)
     }
 
     fn file(&self, cache: &CacheName) -> PathBuf {

@@ -12,7 +12,7 @@ use crate::api::health::SubstitutionSavings;
 use crate::api::inspect::{HourlyTraffic, SentBytesByOrigin};
 use crate::metrics::{Metrics, Origin};
 use crate::sys::clock::unix_now;
-use crate::sys::file::{FileError, FileMode, read_file, replace_file};
+use crate::sys::file::{FileError, FileSecrecy, read_file, replace_file};
 
 /// The counters that are summed over all runs of the node.
 #[derive(Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
@@ -141,7 +141,7 @@ impl TrafficRecorder {
         let history = self.update_history(metrics, now);
         if *saved != history {
             let text = serde_json::to_string(&history).expect("plain data");
-            replace_file(&self.file, &text, FileMode::Public)?;
+            replace_file(&self.file, &text, FileSecrecy::Public)?;
             *saved = history;
         }
         Ok(())

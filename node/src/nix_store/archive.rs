@@ -28,13 +28,13 @@ pub(crate) fn piece_range(number: u64, nar_size: u64) -> Range<u64> {
 pub(super) struct NarFileMap {
     root: PathBuf,
     /// Each segment with its range in the NAR, in order and without gaps.
-    parts: Vec<(Range<u64>, NarSegment)>,
+    parts: Vec<(Range<u64>, NarPart)>,
     /// A checksum of each piece, once the NAR is hashed. They detect a file that is corrupted later.
     checksums: Option<Vec<u64>>,
     pub(super) len: u64,
 }
 
-enum NarSegment {
+enum NarPart {
     Framing(Vec<u8>),
     Contents(PathBuf),
 }
@@ -51,7 +51,7 @@ impl NarFileMap {
             nar_size,
             &mut |framing| file_map.borrow_mut().push_framing(framing),
             &mut |file, len| {
-                let contents = NarSegment::Contents(file.to_owned());
+                let contents = NarPart::Contents(file.to_owned());
                 file_map.borrow_mut().push(contents, len)
             },
         )?;
@@ -59,16 +59,16 @@ impl NarFileMap {
     }
 
     fn push_framing(&mut self, bytes: &[u8]) {
-        if let Some((span, NarSegment::Framing(framing))) = self.parts.last_mut() {
+        if let Some((span, NarPart::Framing(framing))) = self.parts.last_mut() {
             framing.extend_from_slice(bytes);
             self.len += bytes.len() as u64;
             span.end = self.len;
         } else {
-            self.push(NarSegment::Framing(bytes.to_vec()), bytes.len() as u64);
+            self.push(NarPart::Framing(bytes.to_vec()), bytes.len() as u64);
         }
     }
 
-    fn push(&mut self, part: NarSegment, len: u64) {
+    fn push(&mut self, part: NarPart, len: u64) {
         self.parts.push((self.len..self.len + len, part));
         self.len += len;
     }
@@ -96,8 +96,8 @@ impl NarFileMap {
 
     pub(super) fn file_offsets(&self) -> FileOffsets {
         FileOffsets::new(self.parts.iter().filter_map(|(span, part)| match part {
-            NarSegment::Framing(_) => None,
-            NarSegment::Contents(file) => {
+            NarPart::Framing(_) => None,
+            NarPart::Contents(file) => {
                 let below_root = file.strip_prefix(&self.root).ok()?;
                 Some((below_root.as_os_str().as_bytes(), span.clone()))
             }
@@ -131,10 +131,10 @@ impl NarFileMap {
             let into = &mut bytes[(start - range.start) as usize..(end - range.start) as usize];
             let offset = start - span.start;
             match part {
-                NarSegment::Framing(framing) => {
+                NarPart::Framing(framing) => {
                     into.copy_from_slice(&framing[offset as usize..][..into.len()])
                 }
-                NarSegment::Contents(file) => File::open(file)?.read_exact_at(into, offset)?,
+                NarPart::Contents(file) => File::open(file)?.read_exact_at(into, offset)?,
             }
         }
         Ok(bytes)

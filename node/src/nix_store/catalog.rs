@@ -13,7 +13,7 @@ use rusqlite::Connection;
 use crate::nix_store::daemon::NixDaemon;
 use crate::nix_store::database;
 use crate::nix_store::entry::{CatalogEntry, FullCatalogEntry, closure, parse_store_path};
-use crate::nix_store::session::OnDemandDaemon;
+use crate::nix_store::session::DaemonSession;
 use crate::sys::log::chain;
 use crate::sys::sqlite;
 use crate::sys::stamp::FileStamp;
@@ -22,7 +22,7 @@ use attic_store::nix_store_reader::{NixStoreReader, ValidPath};
 pub(super) struct ValidPathCatalog {
     root: PathBuf,
     database: Mutex<DatabaseSlot>,
-    session: Mutex<OnDemandDaemon>,
+    session: Mutex<DaemonSession>,
     /// Caches the entries from the daemon that were marked [`EntryCacheability::Final`], which saves a request each.
     final_entries: Mutex<HashMap<String, CatalogEntry>>,
 }
@@ -108,7 +108,7 @@ impl ValidPathCatalog {
         Self {
             root: root.to_owned(),
             database: Mutex::default(),
-            session: Mutex::new(OnDemandDaemon::new(root.join(SOCKET))),
+            session: Mutex::new(DaemonSession::new(root.join(SOCKET))),
             final_entries: Mutex::default(),
         }
     }

@@ -22,7 +22,7 @@ use crate::nix_store::catalog::ValidPathCatalog;
 use crate::nix_store::dump::DumpError;
 use crate::nix_store::file_offsets::FileOffsets;
 use crate::sys::expiring_map::{ExpiringMap, MapLimits};
-use crate::sys::file::{FileMode, read_file, replace_file};
+use crate::sys::file::{FileSecrecy, read_file, replace_file};
 use crate::sys::log::chain;
 use crate::sys::stamp::FileStamp;
 
@@ -36,7 +36,7 @@ pub(crate) enum CheckLevel {
 }
 
 /// A path whose files have passed a check, and whose NAR can now be read.
-pub(crate) struct VerifiedPath {
+pub(crate) struct CheckedPath {
     pub(crate) info: PathInfo,
     file_map: NarFileMap,
     chunks: OnceLock<HashMap<ChunkId, ChunkSpan>>,
@@ -49,7 +49,7 @@ struct ChunkSpan {
     is_repeated: bool,
 }
 
-impl VerifiedPath {
+impl CheckedPath {
     /// `None` if the files differ from `info`.
     fn open(
         location: &Path,
@@ -147,7 +147,7 @@ impl VerifiedPath {
 }
 
 pub(crate) enum CheckOutcome {
-    Passed(Arc<VerifiedPath>),
+    Passed(Arc<CheckedPath>),
     /// Another thread is checking this path, or too many checks are running. Try again later.
     Busy,
     /// The path is damaged, gone or unreadable.
@@ -164,14 +164,14 @@ pub(super) struct PathChecker {
 
 struct PathCheckerState {
     running: Vec<StorePathHash>,
-    passed: ExpiringMap<StorePathHash, Arc<VerifiedPath>>,
+    passed: ExpiringMap<StorePathHash, Arc<CheckedPath>>,
     /// Each damaged path with its inode, length and change time. A repair replaces the path, which changes these.
     damaged: BTreeMap<StorePath, FileStamp>,
 }
 
 impl PathCheckerState {
     /// Caches a path that has passed, as the most recently used entry.
-    fn keep(&mut self, checked: Arc<VerifiedPath>) -> CheckOutcome {
+    fn keep(&mut self, checked: Arc<CheckedPath>) -> CheckOutcome {
         // The weight is capped, because even a huge path must stay cached while it is read.
         let weight = checked.memory_bytes().min(PASSED_LIMITS.weight_max / 16);
         let hash = *checked.info.path.hash();
@@ -237,10 +237,10 @@ impl PathChecker {
         catalog: &ValidPathCatalog,
         info: &PathInfo,
         check: CheckLevel,
-    ) -> Option<VerifiedPath> {
+    ) -> Option<CheckedPath> {
         let path = &info.path;
         let location = catalog.location(&info.path);
-        match VerifiedPath::open(&location, info, check) {
+        match CheckedPath::open(&location, info, check) {
             Ok(Some(checked)) => return Some(checked),
             Err(DumpError::Read { source, .. }) if source.kind() != ErrorKind::NotFound => {
                 tracing::warn!(%path, %source, "read a path of the Nix store");
@@ -262,7 +262,7 @@ impl PathChecker {
         let mut state = self.state.lock();
         state.damaged.insert(path.clone(), stamp);
         let text = serde_json::to_string(&state.damaged).expect("a store path is a text");
-        if let Err(error) = replace_file(&self.file, &text, FileMode::Secret) {
+        if let Err(error) = replace_file(&self.file, &text, FileSecrecy::Secret) {
             let cause = chain(&error);
             tracing::warn!(cause, "save the damaged paths of the Nix store");
         }
@@ -272,7 +272,7 @@ impl PathChecker {
     pub(super) fn read_piece(
         &self,
         catalog: &ValidPathCatalog,
-        checked: &VerifiedPath,
+        checked: &CheckedPath,
         number: u64,
     ) -> Option<Vec<u8>> {
         let piece = checked.file_map.read_piece(number);

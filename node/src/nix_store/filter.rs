@@ -1,7 +1,7 @@
 //! A compact set of store paths, by which a member tells the others what its Nix store offers. It is a binary fuse
 //! filter of about 9 bits a path, plus the changes since that was built. One absent path in 256 is a false positive.
 //!
-//! Members download the filter once, by its hash. After small changes they need only a new [`FilterHashAndDiff`].
+//! Members download the filter once, by its hash. After small changes they need only a new [`FilterSummary`].
 //! The key of a path is the first 8 bytes of its hash.
 
 use bytes::Bytes;
@@ -10,7 +10,7 @@ use xorf::{BinaryFuse8, BinaryFuse8Ref, DmaSerializable, Filter as _, FilterRef}
 
 /// The hash and length of a filter, and the keys in which a set differs from it. The lists are sorted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct FilterHashAndDiff {
+pub(crate) struct FilterSummary {
     pub(crate) filter: [u8; 32],
     pub(crate) filter_len: u32,
     added: Vec<u64>,
@@ -19,7 +19,7 @@ pub(crate) struct FilterHashAndDiff {
 
 #[derive(Clone)]
 pub(crate) struct ApproximatePathSet {
-    summary: FilterHashAndDiff,
+    summary: FilterSummary,
     /// **Shape**, little-endian: a seed (8 bytes at 0); a segment's length (4 bytes at 8), its mask (at 12), and the
     /// length of all segments but the last two, in which a lookup starts (at 16); then a byte for each slot.
     filter: Bytes,
@@ -31,7 +31,7 @@ impl ApproximatePathSet {
         let built = BinaryFuse8::try_from(keys).ok()?;
         let mut filter = [&[0; HEAD_LEN], built.dma_fingerprints()].concat();
         built.dma_copy_descriptor_to(&mut filter);
-        let summary = FilterHashAndDiff {
+        let summary = FilterSummary {
             filter: blake3::hash(&filter).into(),
             filter_len: filter.len().try_into().ok()?,
             added: Vec::new(),
@@ -48,7 +48,7 @@ impl ApproximatePathSet {
             let only: Vec<u64> = one.iter().copied().filter(is_absent).collect();
             (only.len() <= CHANGES_MAX).then_some(only)
         };
-        let summary = FilterHashAndDiff {
+        let summary = FilterSummary {
             added: only_in(keys, base)?,
             removed: only_in(base, keys)?,
             ..self.summary
@@ -58,7 +58,7 @@ impl ApproximatePathSet {
     }
 
     /// Validates a set from a peer. The library trusts the lengths in a filter, and would panic on wrong ones.
-    pub(crate) fn from_peer(summary: FilterHashAndDiff, filter: Bytes) -> Option<Self> {
+    pub(crate) fn from_peer(summary: FilterSummary, filter: Bytes) -> Option<Self> {
         let word = |at: usize| filter.get(at..)?.first_chunk().copied();
         let number = |at| word(at).map(u32::from_le_bytes).map(u64::from);
         let segment = number(8)?;
@@ -72,7 +72,7 @@ impl ApproximatePathSet {
         fits.then_some(Self { summary, filter })
     }
 
-    pub(crate) fn summary(&self) -> &FilterHashAndDiff {
+    pub(crate) fn summary(&self) -> &FilterSummary {
         &self.summary
     }
 

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use crate::nix_store::daemon::NixDaemon;
 
-pub(super) struct OnDemandDaemon {
+pub(super) struct DaemonSession {
     socket: PathBuf,
     /// The connection, and when it was opened.
     connection: Option<(NixDaemon, Instant)>,
@@ -23,7 +23,7 @@ pub(super) struct OnDemandDaemon {
     is_admitted: bool,
 }
 
-impl OnDemandDaemon {
+impl DaemonSession {
     pub(super) fn new(socket: PathBuf) -> Self {
         Self {
             socket,

@@ -14,7 +14,7 @@ use crate::api::failure::Failure;
 use crate::api::sharing::{ShareChange, ShareState};
 use crate::config::NixStoreConfig;
 use crate::sys::clock::unix_now;
-use crate::sys::file::{FileMode, read_file, replace_file};
+use crate::sys::file::{FileSecrecy, read_file, replace_file};
 
 pub(crate) struct SharingSwitch {
     file: PathBuf,
@@ -102,7 +102,7 @@ impl SharingSwitch {
             ShareChange::Resume => next.paused = false,
         }
         let text = serde_json::to_string(&next).map_err(Failure::internal)?;
-        replace_file(&self.file, &text, FileMode::Public).map_err(Failure::internal)?;
+        replace_file(&self.file, &text, FileSecrecy::Public).map_err(Failure::internal)?;
         *RwLockUpgradableReadGuard::upgrade(saved) = next;
         Ok(())
     }

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 
 use crate::bucket::SharedBucket;
 use crate::caches::announced_nar::AnnouncedNar;
-use crate::cluster::directory::provenance::ChunkReuseChecker;
+use crate::cluster::directory::provenance::NarProvenance;
 use crate::cluster::exchange::ChunkExchange;
 use crate::cluster::exchange::bucket::BucketChunkSource;
 use crate::cluster::network::query::BucketServeRequest;
@@ -26,7 +26,7 @@ pub(crate) struct BucketNarOffers {
     bucket: Arc<SharedBucket>,
     chunks: Arc<BucketChunkSource>,
     finder: Arc<PathFinder>,
-    provenance: Arc<ChunkReuseChecker>,
+    provenance: Arc<NarProvenance>,
     offered: Mutex<ExpiringMap<ChunkedNarId, ()>>,
 }
 
@@ -35,7 +35,7 @@ impl BucketNarOffers {
         bucket: Arc<SharedBucket>,
         exchange: &ChunkExchange,
         finder: Arc<PathFinder>,
-        provenance: Arc<ChunkReuseChecker>,
+        provenance: Arc<NarProvenance>,
     ) -> Arc<Self> {
         Arc::new(Self {
             chunks: Arc::new(BucketChunkSource::new(

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::provider::DeltaOffer;
-use attic_p2p::wire::DeltaBaseId;
+use attic_p2p::wire::DeltaBaseName;
 use attic_store::delta;
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -27,7 +27,7 @@ pub(crate) struct DeltaEncoder {
     threads: Arc<Semaphore>,
 }
 
-type BaseAccessKey = (NodeId, CacheId, DeltaBaseId);
+type BaseAccessKey = (NodeId, CacheId, DeltaBaseName);
 
 impl DeltaEncoder {
     pub(crate) fn new(source: Arc<dyn DeltaBaseOpener>) -> Arc<Self> {

@@ -25,8 +25,8 @@ use crate::cluster::requests::nix_store_access::is_barred_from_stores;
 use crate::local_node::LocalNode;
 use crate::local_node::delta_base::BaseError;
 use crate::nix_store::archive::piece_range;
-use crate::nix_store::checks::{CheckLevel, CheckOutcome, VerifiedPath};
-use crate::nix_store::filter::{ApproximatePathSet, FilterHashAndDiff};
+use crate::nix_store::checks::{CheckLevel, CheckOutcome, CheckedPath};
+use crate::nix_store::filter::{ApproximatePathSet, FilterSummary};
 use crate::nix_store::rules::OfferScope;
 use crate::serve_peers::deltas::DeltaEncoder;
 use crate::serve_peers::nix_store::compression::{ZstdLevelTuner, compress};
@@ -85,7 +85,7 @@ pub(crate) struct NixStoreProvider {
 }
 
 /// The offer that each connected member was last notified of, and when.
-type AnnouncedOffers = BTreeMap<NodeId, (Vec<(OfferScope, FilterHashAndDiff)>, Instant)>;
+type AnnouncedOffers = BTreeMap<NodeId, (Vec<(OfferScope, FilterSummary)>, Instant)>;
 
 /// Notifies the members whenever their offer changes. A node that offers nothing sends nothing.
 pub(crate) struct OfferAnnouncer {
@@ -309,7 +309,7 @@ impl NixStoreProvider {
         access_key: PathAccessKey,
         nar: NarHash,
         check: CheckLevel,
-    ) -> Result<Arc<VerifiedPath>, NixStoreReply> {
+    ) -> Result<Arc<CheckedPath>, NixStoreReply> {
         let info = self.narinfos.find_allowed(access_key);
         let Some(info) = info.filter(|info| info.nar_hash == nar) else {
             return Err(NixStoreReply::Unavailable);
@@ -415,7 +415,7 @@ impl NixStoreProvider {
             .unwrap_or_default()
     }
 
-    fn offer_for(&self, member: NodeId) -> Vec<(OfferScope, FilterHashAndDiff)> {
+    fn offer_for(&self, member: NodeId) -> Vec<(OfferScope, FilterSummary)> {
         let sets = self.sets_for(member).into_iter();
         let summaries = sets.map(|(scope, set)| (scope, set.summary().clone()));
         summaries.collect()

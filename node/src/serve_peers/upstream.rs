@@ -17,7 +17,7 @@ use tokio::time::{Instant, timeout_at};
 use crate::cluster::directory::view::DirectoryView;
 use crate::cluster::exchange::ChunkExchange;
 use crate::cluster::exchange::uploads::UploadLimitReached;
-use crate::cluster::network::query::{NarPartReply, NarPartRequest, PulledChunk};
+use crate::cluster::network::query::{NarPartReply, NarPullRequest, PulledChunk};
 use crate::cluster::requests::remote_signing::RemoteSigningState;
 use crate::fetch::download::Downloads;
 use crate::fetch::download::block::decode_frame;
@@ -30,7 +30,7 @@ use crate::local_node::LocalNode;
 use crate::sys::log::chain;
 use crate::sys::task::blocking;
 
-/// Replies to each [`NarPartRequest`], which reads the next chunks of a NAR from an offset.
+/// Replies to each [`NarPullRequest`], which reads the next chunks of a NAR from an offset.
 pub(crate) struct UpstreamProvider {
     pub(crate) local: Arc<LocalNode>,
     pub(crate) view: DirectoryView,
@@ -42,7 +42,7 @@ pub(crate) struct UpstreamProvider {
 
 impl UpstreamProvider {
     /// Returns the chunks that are stored or arrive within [`WAIT_MAX`]. Starts the download if necessary.
-    pub(crate) async fn respond(&self, from: NodeId, pull: NarPartRequest) -> NarPartReply {
+    pub(crate) async fn respond(&self, from: NodeId, pull: NarPullRequest) -> NarPartReply {
         let prepare = async {
             self.chunks(from, pull)
                 .await
@@ -62,7 +62,7 @@ impl UpstreamProvider {
     }
 
     /// Checks the peer's access and reads the next chunks. Returns `None` if the NAR is refused or unavailable.
-    async fn chunks(&self, from: NodeId, pull: NarPartRequest) -> Option<NarPartReply> {
+    async fn chunks(&self, from: NodeId, pull: NarPullRequest) -> Option<NarPartReply> {
         let deadline = Instant::now() + WAIT_MAX;
         let store = self.local.store.clone();
         let len_max = self.exchange.uploads().reply_len_max();
@@ -144,7 +144,7 @@ async fn read_from_download(
 /// Returns the next chunks of a stored NAR, or `None` if it is not stored. This blocks on the disk.
 fn read_from_store(
     store: &Store,
-    pull: NarPartRequest,
+    pull: NarPullRequest,
     len_max: u64,
 ) -> Result<Option<NarPartReply>, StoreError> {
     let Some(nar) = store.open_nar(&pull.nar)? else {

@@ -15,7 +15,7 @@ use tokio::time::timeout;
 use crate::bucket::SharedBucket;
 use crate::build_once::BuildAdvisor;
 use crate::build_once::own::BuildWatcher;
-use crate::cluster::directory::provenance::ChunkReuseChecker;
+use crate::cluster::directory::provenance::NarProvenance;
 use crate::cluster::directory::view::DirectoryView;
 use crate::cluster::error::ClusterStartError;
 use crate::cluster::exchange::ChunkExchange;
@@ -52,14 +52,14 @@ use crate::jobs::bucket;
 use crate::jobs::bucket::backlog::UploadBacklog;
 use crate::jobs::bucket::check::BucketChecker;
 use crate::jobs::bucket::collect::BucketCollector;
-use crate::jobs::bucket::write_behind::BucketUploader;
+use crate::jobs::bucket::uploader::BucketUploader;
+use crate::jobs::context::{JobClusterParts, JobContext};
 use crate::jobs::copies;
 use crate::jobs::copies::attachments::AttachmentCopier;
 use crate::jobs::copies::leave::hand_over_attachments;
 use crate::jobs::copies::repair::CopyRepairer;
 use crate::jobs::copies::responder::PromiseResponder;
 use crate::jobs::member;
-use crate::jobs::state::{JobClusterParts, JobContext};
 use crate::local_node::LocalNode;
 use crate::serve_peers::bucket::BucketNarOffers;
 use crate::serve_peers::chunks::{ChunkServerHandle, ChunkServerParts};
@@ -406,10 +406,7 @@ fn build_sources(
     } = started;
     let local = &context.local;
     // This tracks which caches are entitled to a NAR's chunks, so that deduplication cannot leak private data.
-    let provenance = Arc::new(ChunkReuseChecker::new(
-        Arc::clone(local),
-        context.view.clone(),
-    ));
+    let provenance = Arc::new(NarProvenance::new(Arc::clone(local), context.view.clone()));
     let queues = QueuePositions::new(context.clone());
     let holders = Arc::new(ClusterHolders {
         local: Arc::clone(local),

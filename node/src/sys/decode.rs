@@ -18,7 +18,7 @@ use crate::sys::task::blocking;
 
 /// A compression format, as a file's name or a `Content-Encoding` header declares it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum CompressionFormat {
+pub enum ContentEncoding {
     /// Uncompressed.
     #[default]
     Identity,
@@ -34,7 +34,7 @@ pub enum CompressionFormat {
     Br,
 }
 
-impl From<Compression> for CompressionFormat {
+impl From<Compression> for ContentEncoding {
     fn from(compression: Compression) -> Self {
         match compression {
             Compression::None => Self::Identity,
@@ -47,7 +47,7 @@ impl From<Compression> for CompressionFormat {
     }
 }
 
-impl CompressionFormat {
+impl ContentEncoding {
     /// Parses a `Content-Encoding`. Nix sends `none` for uncompressed data.
     pub(crate) fn from_content_encoding(name: &str) -> Option<Self> {
         Some(match name.trim().to_ascii_lowercase().as_str() {
@@ -76,11 +76,11 @@ impl CompressionFormat {
 
 /// Decodes a small in-memory body on a blocking thread.
 pub(crate) async fn decode_small(
-    encoding: CompressionFormat,
+    encoding: ContentEncoding,
     encoded: Bytes,
     len_max: u64,
 ) -> Result<Bytes, BodyDecodeError> {
-    if encoding == CompressionFormat::Identity {
+    if encoding == ContentEncoding::Identity {
         return Ok(encoded);
     }
     let decode = move || {
@@ -124,21 +124,21 @@ enum FormatDecoder<R: BufRead> {
 
 impl<R: BufRead> Decoder<R> {
     /// A decoder of `encoding` over `input`.
-    pub fn new(encoding: CompressionFormat, input: R) -> io::Result<Decoder<R>> {
+    pub fn new(encoding: ContentEncoding, input: R) -> io::Result<Decoder<R>> {
         let inner = match encoding {
-            CompressionFormat::Identity => FormatDecoder::Identity(input),
-            CompressionFormat::Zstd => {
+            ContentEncoding::Identity => FormatDecoder::Identity(input),
+            ContentEncoding::Zstd => {
                 let mut decoder = zstd::Decoder::with_buffer(input)?;
                 decoder.window_log_max(ZSTD_WINDOW_LOG_MAX)?;
                 FormatDecoder::Zstd(decoder)
             }
-            CompressionFormat::Xz => {
+            ContentEncoding::Xz => {
                 let stream = Stream::new_stream_decoder(XZ_MEMORY_MAX, CONCATENATED)?;
                 FormatDecoder::Xz(XzDecoder::new_stream(input, stream))
             }
-            CompressionFormat::Bzip2 => FormatDecoder::Bzip2(MultiBzDecoder::new(input)),
-            CompressionFormat::Gzip => FormatDecoder::Gzip(MultiGzDecoder::new(input)),
-            CompressionFormat::Br => {
+            ContentEncoding::Bzip2 => FormatDecoder::Bzip2(MultiBzDecoder::new(input)),
+            ContentEncoding::Gzip => FormatDecoder::Gzip(MultiGzDecoder::new(input)),
+            ContentEncoding::Br => {
                 FormatDecoder::Br(Box::new(Decompressor::new(input, BROTLI_BUFFER)))
             }
         };
@@ -195,7 +195,7 @@ mod tests {
             assert_eq!(decode(encoding, &encoded).unwrap(), plain, "{encoding:?}");
             let marked = !matches!(encoding, Compression::None | Compression::Br);
             assert_eq!(
-                CompressionFormat::sniff(&encoded),
+                ContentEncoding::sniff(&encoded),
                 marked.then_some(encoding.into())
             );
         }

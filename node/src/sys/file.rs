@@ -73,7 +73,7 @@ impl FileError {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum FileMode {
+pub(crate) enum FileSecrecy {
     Secret = 0o600,
     Public = 0o644,
 }
@@ -87,7 +87,11 @@ pub(crate) fn make_dir(dir: &Path) -> Result<(), FileError> {
 /// Atomically replaces `path` with `text`; durable on return.
 ///
 /// The temporary file's name is fixed, so this relies on the data directory's lock.
-pub(crate) fn replace_file(path: &Path, text: &str, file_mode: FileMode) -> Result<(), FileError> {
+pub(crate) fn replace_file(
+    path: &Path,
+    text: &str,
+    file_mode: FileSecrecy,
+) -> Result<(), FileError> {
     let write = || {
         let mode = file_mode as u32;
         let mut file = AtomicFile::create(path, mode)?;
@@ -183,9 +187,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("x");
         for (text, file_mode, mode) in [
-            ("a", FileMode::Public, 0o644),
-            ("b", FileMode::Secret, 0o600),
-            ("", FileMode::Secret, 0o600),
+            ("a", FileSecrecy::Public, 0o644),
+            ("b", FileSecrecy::Secret, 0o600),
+            ("", FileSecrecy::Secret, 0o600),
         ] {
             replace_file(&path, text, file_mode).unwrap();
             assert_eq!(read_file(&path).unwrap(), text);
@@ -201,12 +205,12 @@ mod tests {
     fn a_secret_that_others_can_read_is_refused() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("x");
-        replace_file(&path, "secret", FileMode::Public).unwrap();
+        replace_file(&path, "secret", FileSecrecy::Public).unwrap();
         assert!(matches!(
             read_secret(&path),
             Err(FileError::Mode { mode: 0o644, .. })
         ));
-        replace_file(&path, "secret", FileMode::Secret).unwrap();
+        replace_file(&path, "secret", FileSecrecy::Secret).unwrap();
         assert_eq!(read_secret(&path).unwrap(), "secret");
     }
 

@@ -18,7 +18,7 @@ use rustls::ClientConfig;
 use tokio::time::timeout;
 use url::Url;
 
-use crate::sys::decode::{BodyDecodeError, CompressionFormat, decode_small};
+use crate::sys::decode::{BodyDecodeError, ContentEncoding, decode_small};
 use crate::sys::redact::redact;
 
 use self::error::RedirectedOrigin;
@@ -46,7 +46,7 @@ pub(crate) struct ResumeState {
     /// The bytes already received, before any decoding. The caller advances this.
     pub(crate) offset: u64,
     /// Their content encoding.
-    pub(crate) encoding: CompressionFormat,
+    pub(crate) encoding: ContentEncoding,
     /// The file's ETag, unless it is weak (`W/`), since a weak one does not promise the same bytes.
     etag: Option<HeaderValue>,
     /// Total length, if known.
@@ -213,7 +213,7 @@ fn request(url: &Url, resume: &ResumeState) -> FetchResult<Request<Empty<Bytes>>
     }
     let mut request = Request::get(url.as_str()).header(USER_AGENT, AGENT);
     // A server that compresses on the fly applies ranges to the plain file, so an encoded download restarts at 0.
-    if resume.offset > 0 && resume.encoding == CompressionFormat::Identity {
+    if resume.offset > 0 && resume.encoding == ContentEncoding::Identity {
         request = request.header(RANGE, format!("bytes={}-", resume.offset));
         if let Some(etag) = &resume.etag {
             request = request.header(IF_RANGE, etag);
@@ -223,10 +223,10 @@ fn request(url: &Url, resume: &ResumeState) -> FetchResult<Request<Empty<Bytes>>
 }
 
 /// `None` for an unsupported encoding.
-fn encoding(response: &Response<Incoming>) -> Option<CompressionFormat> {
+fn encoding(response: &Response<Incoming>) -> Option<ContentEncoding> {
     match response.headers().get(CONTENT_ENCODING) {
-        Some(name) => CompressionFormat::from_content_encoding(name.to_str().ok()?),
-        None => Some(CompressionFormat::Identity),
+        Some(name) => ContentEncoding::from_content_encoding(name.to_str().ok()?),
+        None => Some(ContentEncoding::Identity),
     }
 }
 

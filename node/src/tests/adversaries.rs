@@ -6,7 +6,7 @@ use std::time::Duration;
 use attic_p2p::bulk::{BulkReceiver, BulkSender, BulkStream};
 use attic_p2p::fetch::NO_SOURCE_AFTER;
 use attic_p2p::provider::RETRY;
-use attic_p2p::wire::{ChunkedNarId, Frame, SectionAvailability, WireDecoder};
+use attic_p2p::wire::{ChunkedNarId, Frame, HeldSections, WireDecoder};
 use attic_store::Store;
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -119,7 +119,7 @@ pub(super) fn reply_late(stream: BulkStream, store: Store) -> BoxFuture<'static,
                         requester.send(Frame::Credit { bytes: 1 }).await;
                         sleep(RETRY).await;
                     }
-                    let have = SectionAvailability::Complete;
+                    let have = HeldSections::Complete;
                     requester.send(Frame::Have { req: query, have }).await;
                 }
                 Frame::Get { req, object, .. } => {
@@ -141,7 +141,7 @@ pub(super) fn send_wrong_manifest(stream: BulkStream, _: Store) -> BoxFuture<'st
             let reply = match frame {
                 Frame::HaveQuery { req, .. } => Frame::Have {
                     req,
-                    have: SectionAvailability::Complete,
+                    have: HeldSections::Complete,
                 },
                 Frame::ManifestQuery { req, .. } => Frame::Manifest {
                     req,
@@ -252,7 +252,7 @@ async fn serve(
     while let Some(frame) = requester.next().await {
         match frame {
             Frame::HaveQuery { req, .. } => {
-                let have = SectionAvailability::Complete;
+                let have = HeldSections::Complete;
                 requester.send(Frame::Have { req, have }).await;
             }
             Frame::ManifestQuery { req, object } => {

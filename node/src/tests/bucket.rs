@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use attic_p2p::directory::DirectoryEvent;
+use attic_p2p::directory::DirectoryChange;
 use attic_p2p::ids::{CacheId, RecordId};
 use attic_p2p::journal::{
     Condemnations, JOURNALS, JournalEntry, PackReference, condemnations_key, parse_entry_key,
@@ -567,7 +567,7 @@ async fn the_index_is_refreshed_when_everything_may_have_changed() {
     for number in 1..=3 {
         let (_, nar) = one.push_durable(number, vec![number; 1000]).await;
         let cluster = two.member.cluster();
-        spawn_blocking(move || apply_changes(&cluster, vec![DirectoryEvent::Everything]))
+        spawn_blocking(move || apply_changes(&cluster, vec![DirectoryChange::Everything]))
             .await
             .unwrap();
         until("the pack is indexed", || bucket.has(&nar.manifest)).await;

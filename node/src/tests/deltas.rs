@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::provider::DeltaOffer;
-use attic_p2p::wire::{ChunkRange, DeltaBaseId, DeltaBaseOffer, RequestPriority};
+use attic_p2p::wire::{ChunkRange, DeltaBaseName, DeltaBaseOffer, RequestPriority};
 use attic_store::delta::BaseRegion;
 use attic_store::{CollectionOptions, StorePathHash};
 use bytes::Bytes;
@@ -79,8 +79,8 @@ impl DeltaFixture {
     }
 }
 
-fn name(nar: &AnnouncedNar) -> DeltaBaseId {
-    DeltaBaseId {
+fn name(nar: &AnnouncedNar) -> DeltaBaseName {
+    DeltaBaseName {
         path: numbered_hash(1),
         nar: nar.nar,
     }
@@ -253,7 +253,7 @@ async fn a_sender_takes_its_base_only_from_the_same_cache() {
             &reader,
             peer,
             &announced,
-            DeltaBaseId {
+            DeltaBaseName {
                 path,
                 nar: base.nar,
             },
@@ -271,7 +271,7 @@ async fn a_sender_takes_its_base_only_from_the_same_cache() {
             .open(
                 member,
                 cache,
-                DeltaBaseId {
+                DeltaBaseName {
                     path,
                     nar: base.nar,
                 },
@@ -288,7 +288,7 @@ pub(super) async fn first_chunk(
     member: &TestMember,
     peer: NodeId,
     announced: &AnnouncedNar,
-    name: DeltaBaseId,
+    name: DeltaBaseName,
 ) -> (bool, Bytes) {
     let regions = vec![BaseRegion {
         offset: 0,

@@ -10,7 +10,7 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use crate::api::inspect::Severity;
-use crate::api::own_builds::{OnlyHereReason, ServerLagReason, UnreplicatedBuilds};
+use crate::api::own_builds::{OnlyHereReason, ServerCopyState, UnreplicatedBuilds};
 use crate::auth::Caller;
 use crate::caches::Cache;
 use crate::caches::publish::PathArrival;
@@ -105,7 +105,7 @@ async fn office(settings: &[(&'static str, &str)]) -> [TestMember; 3] {
 
 /// Waits until a wait for `hash` is told that "nas" lacks one path, and none is only here.
 async fn until_server_is(
-    state: ServerLagReason,
+    state: ServerCopyState,
     laptop: &TestMember,
     hash: StorePathHash,
 ) -> UnreplicatedBuilds {
@@ -136,7 +136,7 @@ async fn a_colleagues_copy_does_not_end_the_wait_for_a_server_that_is_copying() 
     colleague.until_signer(laptop.cache_id("main")).await;
     colleague.publish("main", 1, noise("app", 1000)).await;
     let (app, _) = laptop.publish("main", 1, noise("app", 1000)).await;
-    let found = until_server_is(ServerLagReason::Copying, &laptop, app).await;
+    let found = until_server_is(ServerCopyState::Copying, &laptop, app).await;
     assert!(found.is_worth_waiting());
     until("the line to count it", || {
         own_builds_status(&laptop).is_some_and(|builds| builds.not_on_server_paths == 1)
@@ -171,14 +171,14 @@ async fn a_path_is_not_with_the_team_while_a_full_or_paused_server_is_missing_a_
         server.row("main", &app).is_some()
     })
     .await;
-    let found = until_server_is(ServerLagReason::Full, &laptop, app).await;
+    let found = until_server_is(ServerCopyState::Full, &laptop, app).await;
     assert!(!found.is_worth_waiting());
     let of_app = own_builds::find_for_path(&laptop.services, &laptop.cache("main"), app);
     assert_eq!(of_app.unwrap().builds.not_on_server_paths, 1);
 
     let pause = json!({ "pause": { "seconds": null } });
     server.post("/nix-store", pause).await;
-    until_server_is(ServerLagReason::Off, &laptop, app).await;
+    until_server_is(ServerCopyState::Off, &laptop, app).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -192,7 +192,7 @@ async fn many_paths_with_all_their_copies_are_estimated_until_the_server_is_back
     let expected = UnreplicatedBuilds {
         not_on_server_paths: 100,
         is_estimate: true,
-        servers: [("nas".to_owned(), ServerLagReason::Off)].into(),
+        servers: [("nas".to_owned(), ServerCopyState::Off)].into(),
         ..UnreplicatedBuilds::default()
     };
     until("the colleague to have all", || {

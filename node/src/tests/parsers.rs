@@ -4,7 +4,7 @@ use std::process::Command;
 use std::sync::LazyLock;
 
 use attic_p2p::ids::CacheId;
-use attic_p2p::wire::DeltaBaseId;
+use attic_p2p::wire::DeltaBaseName;
 use attic_store::delta::BaseRegion;
 use attic_store::{NarHash, StorePathHash};
 use bytes::Bytes;
@@ -15,7 +15,7 @@ use proptest::test_runner::RngSeed;
 use crate::api::diagnosis::PathOfferStatus;
 use crate::cluster::network::nix_store_query::{NixStoreQuery, NixStoreReply};
 use crate::cluster::network::query::{
-    NarPartReply, NarPartRequest, PeerQuery, PeerReply, PulledChunk, SignReply,
+    NarPartReply, NarPullRequest, PeerQuery, PeerReply, PulledChunk, SignReply,
 };
 use crate::fuzz;
 use crate::http::condition::{RangeSelection, select_range};
@@ -49,7 +49,7 @@ fn query() -> impl Strategy<Value = PeerQuery> {
                 cache,
                 hashes: vec![hash; count],
             },
-            PeerQuery::Pull(NarPartRequest {
+            PeerQuery::Pull(NarPullRequest {
                 cache,
                 hash,
                 nar,
@@ -72,7 +72,7 @@ fn query() -> impl Strategy<Value = PeerQuery> {
                 check: CheckLevel::Hash,
                 takes_any_region: true,
                 base: Some((
-                    DeltaBaseId { path: hash, nar },
+                    DeltaBaseName { path: hash, nar },
                     BaseRegion {
                         offset: number,
                         len: count as u32,
@@ -234,7 +234,7 @@ fn a_query_for_a_piece_is_understood_across_versions() {
     let old_bytes = postcard::to_stdvec(&released).unwrap();
     assert_eq!(postcard::from_bytes(&old_bytes), Ok(query(None)));
     let base = (
-        DeltaBaseId { path: hash, nar },
+        DeltaBaseName { path: hash, nar },
         BaseRegion { offset: 1, len: 2 },
     );
     let new_bytes = postcard::to_stdvec(&query(Some(base))).unwrap();

@@ -10,7 +10,7 @@ use std::path::PathBuf;
 use attic_p2p::builds::claims::ClaimReport;
 use attic_p2p::ids::CacheId;
 use attic_p2p::record::NarTag;
-use attic_p2p::wire::DeltaBaseId;
+use attic_p2p::wire::DeltaBaseName;
 use attic_store::delta::BaseRegion;
 use attic_store::{NarHash, StorePathHash};
 use bytes::Bytes;
@@ -25,11 +25,11 @@ use crate::caches::nar_file::NarFileName;
 use crate::cluster::network::nix_store_query::NixStoreQuery;
 use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::network::query::{
-    BucketServeRequest, KeepAttachmentsRequest, KeepPathsRequest, NarPartRequest, PeerQuery,
+    BucketServeRequest, KeepAttachmentsRequest, KeepPathsRequest, NarPullRequest, PeerQuery,
     PeerReply, PushedByQuery, SecretText, SignRequest,
 };
 use crate::http::state::HttpServer;
-use crate::http::{ListenerHandler, SocketKind};
+use crate::http::{HttpEndpoint, SocketKind};
 use crate::nix_store::checks::CheckLevel;
 use crate::tests::deltas::first_chunk;
 use crate::tests::member::TestMember;
@@ -80,8 +80,8 @@ impl PrivateFixture {
         }
     }
 
-    fn as_base(&self) -> DeltaBaseId {
-        DeltaBaseId {
+    fn as_base(&self) -> DeltaBaseName {
+        DeltaBaseName {
             path: self.path,
             nar: self.nar.nar,
         }
@@ -189,7 +189,7 @@ async fn exchange(mut stream: impl AsyncRead + AsyncWrite + Unpin, request: &[u8
 
 /// axum has no list of a router's paths, but `Debug` shows them.
 fn routes(member: &TestMember) -> BTreeSet<String> {
-    let endpoint = ListenerHandler::new(&HttpServer::new(&member.services), SocketKind::Tcp, None);
+    let endpoint = HttpEndpoint::new(&HttpServer::new(&member.services), SocketKind::Tcp, None);
     let shown = format!("{:?}", endpoint.routes);
     let quoted = shown.split('"').skip(1).step_by(2);
     let routes: BTreeSet<String> = quoted
@@ -429,7 +429,7 @@ fn queries(cache: CacheId, secret: &PrivateFixture, token: &str) -> Vec<PeerQuer
             attachments: vec![(hash, LOG.to_owned())],
             is_parting: true,
         }),
-        PeerQuery::Pull(NarPartRequest {
+        PeerQuery::Pull(NarPullRequest {
             cache,
             hash,
             nar,
@@ -579,17 +579,17 @@ async fn a_private_base_gets_the_same_reply_as_an_absent_one() {
     secret.add_to(&founder).await;
     let reply = |base| first_chunk(&outsider, peer, &guess, base);
 
-    let absent = DeltaBaseId {
+    let absent = DeltaBaseName {
         path: StorePathHash::from_bytes([9; 20]),
         nar: NarHash::of(b"absent"),
     };
     assert!(reply(secret.as_base()).await == reply(absent).await);
-    let through_a_public_path = DeltaBaseId {
+    let through_a_public_path = DeltaBaseName {
         path: hash,
         ..secret.as_base()
     };
     assert!(reply(through_a_public_path).await == reply(absent).await);
-    let public = DeltaBaseId {
+    let public = DeltaBaseName {
         path: hash,
         nar: guess.nar,
     };

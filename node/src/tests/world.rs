@@ -14,7 +14,7 @@ use attic_p2p::ids::{CacheId, ClusterId, ManifestId, NodeId};
 use attic_p2p::link_speed::TransferSample;
 use attic_p2p::network::{NetworkHandle, NetworkOptions};
 use attic_p2p::transport::gate::{AdmissionGate, GateResponse, RefusalReason};
-use attic_p2p::wire::{ChunkedNarId, DeltaBaseId};
+use attic_p2p::wire::{ChunkedNarId, DeltaBaseName};
 pub(super) use attic_store::seed::noise;
 use attic_store::{Lease, NarHash, PathInfo, Store, StoreOptions, StorePath, StorePathHash};
 use futures::future::BoxFuture;
@@ -393,7 +393,7 @@ impl HolderLookup for ListedHolders {
 
 /// Every stored NAR is a base for everybody.
 impl DeltaBaseOpener for Store {
-    fn open(&self, _: NodeId, _: CacheId, name: DeltaBaseId) -> Result<DeltaBase, BaseError> {
+    fn open(&self, _: NodeId, _: CacheId, name: DeltaBaseName) -> Result<DeltaBase, BaseError> {
         let row = self.nar(&name.nar).unwrap().ok_or(BaseError::Unusable)?;
         DeltaBase::in_store(self, &path_info(name.path, name.nar, row.nar_size))
     }

@@ -12,7 +12,7 @@ use attic_p2p::ids::NodeId;
 use attic_p2p::membership::Role;
 use attic_p2p::membership::certificate::{CertIssuer, Certificate, CertificateSubject, Delegation};
 use attic_p2p::membership::gate::{
-    GateDecision, GateSnapshot, LocalMembership, check_hello, check_reply,
+    GateDecision, GateView, LocalMembership, check_hello, check_reply,
 };
 use attic_p2p::membership::genesis::{ClusterGenesis, ClusterKey};
 use attic_p2p::membership::hello::{Hello, HelloReply};
@@ -53,7 +53,7 @@ fuzz_target!(|bytes: &[u8]| {
     }
 });
 
-fn admits_nobody(view: &GateSnapshot, stranger: NodeId, hello: &Hello) {
+fn admits_nobody(view: &GateView, stranger: NodeId, hello: &Hello) {
     // `Redeem` is decided by the ticket table, which is empty here.
     let decision = check_hello(view, NOW, stranger, hello);
     assert!(
@@ -69,7 +69,7 @@ fn signed<T: Statement + PartialEq + std::fmt::Debug>(bytes: &[u8]) {
 }
 
 /// The view of an issuer whose key the fuzzer does not have.
-fn view() -> GateSnapshot {
+fn view() -> GateView {
     let identity = Identity::from_seed([1; 32]);
     let key = ClusterKey::from_seed([2; 32]);
     let genesis = key.create_genesis("office".parse().expect("the name is valid"), [3; 16]);
@@ -81,7 +81,7 @@ fn view() -> GateSnapshot {
     };
     let cluster = genesis.cluster_id();
     let certificate = Certificate::new(cluster, holder, CertIssuer::Cluster, NOW, [4; 16]);
-    GateSnapshot {
+    GateView {
         node: identity.node_id(),
         sealing_key: OpeningKey::from_identity(&identity).sealing_key(),
         genesis,

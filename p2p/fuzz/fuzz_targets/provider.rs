@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use attic_p2p::ids::NodeId;
 use attic_p2p::provider::{LocalCopy, ProviderAction, ProviderEvent, ProviderScheduler};
-use attic_p2p::wire::{ChunkedNarId, Frame, NarLayout, SectionAvailability, WireDecoder};
+use attic_p2p::wire::{ChunkedNarId, Frame, HeldSections, NarLayout, WireDecoder};
 use bytes::Bytes;
 use libfuzzer_sys::fuzz_target;
 
@@ -116,7 +116,7 @@ impl ProviderHarness {
         is_there.then(|| LocalCopy {
             is_remote: false,
             layout: Arc::clone(&self.layout),
-            have: SectionAvailability::Complete,
+            have: HeldSections::Complete,
             manifest,
         })
     }

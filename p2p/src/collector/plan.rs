@@ -14,7 +14,7 @@ use std::time::Duration;
 use attic_store::PackId;
 use thiserror::Error;
 
-use crate::collector::references::{NeededPack, ReferenceIndex};
+use crate::collector::references::{NeededPack, PackReferenceIndex};
 use crate::directory::RecordLiveness;
 use crate::ids::RecordId;
 use crate::membership::time::UnixTime;
@@ -29,7 +29,7 @@ pub struct CollectionPlan {
     /// Live records without an intact reference, ascending. They are not uploaded yet or, if durable, have lost data.
     pub broken: Vec<RecordId>,
     /// Reasons to collect nothing.
-    pub abort_reasons: Vec<AbortReason>,
+    pub abort_reasons: Vec<StopReason>,
     /// The number and size of all packs, and of those to delete.
     pub totals: PlanTotals,
 }
@@ -40,7 +40,7 @@ pub struct PlanInput<'a> {
     /// The packs of the bucket, by a listing that began after the journals were read.
     pub listed: &'a [ListedPack],
     /// The references from all journals.
-    pub references: &'a ReferenceIndex,
+    pub references: &'a PackReferenceIndex,
     /// Keys of objects among the journals that could not be read as entries.
     pub damaged: &'a [String],
     /// Packs known to be damaged. Records that need them have lost data.
@@ -147,7 +147,7 @@ pub enum RepackReason {
 
 /// Why nothing is collected.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-pub enum AbortReason {
+pub enum StopReason {
     /// Implausibly many packs would be deleted.
     #[error("{garbage} of {packs} packs would be deleted, more than {max_percent} %")]
     TooMany {
@@ -261,7 +261,7 @@ impl CollectionPlan {
     }
 
     /// The packs to mark for deletion, ascending, or the first reason to collect nothing.
-    pub fn to_delete(&self) -> Result<impl Iterator<Item = PackId>, &AbortReason> {
+    pub fn to_delete(&self) -> Result<impl Iterator<Item = PackId>, &StopReason> {
         self.abort_reasons.first().map_or(Ok(self.garbage()), Err)
     }
 
@@ -296,7 +296,7 @@ impl RepackReason {
 
 /// The *tally* of one pack: which kinds of record need it, and how many of its bytes the live ones need.
 #[derive(Clone, Copy, Debug, Default)]
-struct PackReferenceSummary {
+struct PackTally {
     live_len: u64,
     is_referenced: bool,
     is_live: bool,
@@ -309,14 +309,14 @@ struct PackReferenceSummary {
 /// The packs of the bucket, ascending.
 struct PackListing {
     listed: Vec<ListedPack>,
-    /// The index into `listed` of each referenced pack, by its number in the `ReferenceIndex`. `None` if it is missing.
+    /// The index into `listed` of each referenced pack, by its number in the `PackReferenceIndex`. `None` if it is missing.
     indexes: Vec<Option<usize>>,
 }
 
 impl PackListing {
     /// One entry per listed pack, with only `is_referenced` set.
-    fn empty_tallies(&self) -> Vec<PackReferenceSummary> {
-        let mut tallies = vec![PackReferenceSummary::default(); self.listed.len()];
+    fn empty_tallies(&self) -> Vec<PackTally> {
+        let mut tallies = vec![PackTally::default(); self.listed.len()];
         for index in self.indexes.iter().flatten() {
             tallies[*index].is_referenced = true;
         }
@@ -338,7 +338,7 @@ impl PackListing {
     /// Adds the *needs* of one record: its packs and the bytes used of each. A pack counts once, with its largest need.
     fn add_needs(
         &self,
-        tallies: &mut [PackReferenceSummary],
+        tallies: &mut [PackTally],
         mut needs: Vec<NeededPack>,
         liveness: RecordLiveness,
     ) {
@@ -360,7 +360,7 @@ impl PackListing {
 
     /// Orders references, best first: the fewest bytes in packs worth rewriting, then the newest pack, since the last
     /// write was meant to replace earlier ones. Pack ids break ties, so all keepers agree, whatever they read first.
-    fn rank(&self, needs: &[NeededPack], usage: &[PackReferenceSummary]) -> impl Ord + use<> {
+    fn rank(&self, needs: &[NeededPack], usage: &[PackTally]) -> impl Ord + use<> {
         let mut wasteful_len = 0;
         let mut newest = UnixTime(0);
         let mut packs = Vec::new();
@@ -377,11 +377,7 @@ impl PackListing {
     }
 }
 
-fn pack_state(
-    listed: &ListedPack,
-    tally: &PackReferenceSummary,
-    input: &PlanInput<'_>,
-) -> PackState {
+fn pack_state(listed: &ListedPack, tally: &PackTally, input: &PlanInput<'_>) -> PackState {
     let age = input.now.server.since(listed.modified);
     match () {
         () if tally.is_live => PackState::Kept(KeepReason::Live {
@@ -417,16 +413,16 @@ fn abort_reasons(
     input: &PlanInput<'_>,
     packs: &[(ListedPack, PackState)],
     lost: usize,
-) -> Vec<AbortReason> {
+) -> Vec<StopReason> {
     let damaged = input.damaged.iter().cloned();
-    let mut reasons: Vec<AbortReason> = damaged.map(|key| AbortReason::Damaged { key }).collect();
+    let mut reasons: Vec<StopReason> = damaged.map(|key| StopReason::Damaged { key }).collect();
     let ClockReadings { server, own } = input.now;
     let apart = server.since(own).max(own.since(server));
     if apart > input.limits.clocks_apart_max {
-        reasons.push(AbortReason::ClockSkew { apart });
+        reasons.push(StopReason::ClockSkew { apart });
     }
     if lost > 0 {
-        reasons.push(AbortReason::Lost { records: lost });
+        reasons.push(StopReason::Lost { records: lost });
     }
     let allowed: HashSet<PackId> = input.allowed.iter().copied().collect();
     let is_at_risk = |(listed, state): &&(ListedPack, PackState)| {
@@ -437,7 +433,7 @@ fn abort_reasons(
     let packs = packs.len();
     let max_percent = input.limits.share_max_percent;
     if garbage * 100 > packs * usize::from(max_percent) {
-        reasons.push(AbortReason::TooMany {
+        reasons.push(StopReason::TooMany {
             garbage,
             packs,
             max_percent,

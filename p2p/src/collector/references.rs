@@ -19,7 +19,7 @@ use crate::journal::{Condemnations, PackReference};
 ///
 /// **Memory**: 20 bytes for each reference, 8 for each pack that it names.
 #[derive(Debug, Default)]
-pub struct ReferenceIndex {
+pub struct PackReferenceIndex {
     nodes: ValueInterner<NodeId, u32>,
     pub(super) packs: ValueInterner<PackId, u32>,
     rows: Vec<ReferenceRow>,
@@ -32,7 +32,7 @@ struct ReferenceRow {
     node: u32,
     index: u16,
     seq: u32,
-    /// Its packs are the `count` entries of `ReferenceIndex::needs` from this index on.
+    /// Its packs are the `count` entries of `PackReferenceIndex::needs` from this index on.
     first: u32,
     count: u32,
 }
@@ -56,7 +56,7 @@ pub(super) struct NeededPack {
 #[error("more references than can be kept in memory")]
 pub struct ReferenceOverflow;
 
-impl ReferenceIndex {
+impl PackReferenceIndex {
     /// Adds a reference from a journal entry. The author is not checked: anyone who can forge a
     /// reference can write to the bucket, and could delete from it directly.
     pub fn add(&mut self, reference: &PackReference) -> Result<(), ReferenceOverflow> {
@@ -198,7 +198,7 @@ mod tests {
 
     #[test]
     fn the_paths_of_more_than_65_536_nodes_are_numbered() {
-        let mut references = ReferenceIndex::default();
+        let mut references = PackReferenceIndex::default();
         for number in 0..66_000_u32 {
             let node = NodeId::from_bytes(blake3::hash(&number.to_le_bytes()).into());
             let dot = RecordId {

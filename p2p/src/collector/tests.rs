@@ -87,8 +87,8 @@ fn referenced_packs_are_no_longer_condemned() {
     assert!(matches!(collector, Collector::Idle(_)));
 }
 
-fn journalled(all: &[PackReference]) -> ReferenceIndex {
-    let mut references = ReferenceIndex::default();
+fn journalled(all: &[PackReference]) -> PackReferenceIndex {
+    let mut references = PackReferenceIndex::default();
     for reference in all {
         references.add(reference).unwrap();
     }

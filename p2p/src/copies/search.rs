@@ -25,11 +25,11 @@ impl CacheMembers {
         directory: &Directory,
         log: &impl LogStore,
         copies: &PromisedCopies,
-        goal: SearchReason,
+        goal: SearchGoal,
     ) -> PromiseSearch {
         let mut candidates = self.rank_candidates(directory, log, copies, goal);
         let mut relied_on = copies.promised_by.clone();
-        if goal == SearchReason::Repair {
+        if goal == SearchGoal::Repair {
             candidates.retain(|node| !relied_on.contains(node));
         } else {
             candidates.retain(|node| *node != self.me);
@@ -40,7 +40,7 @@ impl CacheMembers {
         let mut always_queried = candidates.clone();
         always_queried.retain(|node| {
             self.policy(*node) == CopyPolicy::All
-                && (goal != SearchReason::Repair || *node == self.me)
+                && (goal != SearchGoal::Repair || *node == self.me)
         });
         // If this node may write the cache, so must its successor. A mere reader could make it drop the last copy.
         let mut trusted = candidates.clone();
@@ -49,10 +49,10 @@ impl CacheMembers {
         PromiseSearch {
             goal,
             target_copies: match goal {
-                SearchReason::Repair | SearchReason::Yield => self.target_copies(),
+                SearchGoal::Repair | SearchGoal::Yield => self.target_copies(),
                 // This is the usual target, but for a cluster without this node.
-                SearchReason::Evict => self.replicas.min(others).max(1),
-                SearchReason::Leave => 1,
+                SearchGoal::Evict => self.replicas.min(others).max(1),
+                SearchGoal::Leave => 1,
             },
             relied_on: relied_on.len(),
             candidates,
@@ -70,10 +70,10 @@ impl CacheMembers {
         directory: &Directory,
         log: &impl LogStore,
         copies: &PromisedCopies,
-        goal: SearchReason,
+        goal: SearchGoal,
     ) -> Vec<NodeId> {
         let mut holders = directory.holders(copies.nar);
-        if goal == SearchReason::Repair && directory.is_shared_nar(self.cache, copies.nar) {
+        if goal == SearchGoal::Repair && directory.is_shared_nar(self.cache, copies.nar) {
             // Several paths have this NAR. Preferring members that store it for another would split this one's closure.
             holders.retain(|node| *node == self.me || self.is_legacy(*node));
         }
@@ -148,7 +148,7 @@ impl PusherAndPushTime {
 
 /// Why a member looks for others that keep a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum SearchReason {
+pub enum SearchGoal {
     /// The path has too few copies.
     Repair,
     /// The member needs the space. One successor is enough if no more have capacity, so that pushes can continue.
@@ -176,7 +176,7 @@ pub enum KeepReply {
 /// [`next_members`](Self::next_members) and record each reply, until no member is left. No member is queried twice.
 #[derive(Clone, Debug)]
 pub struct PromiseSearch {
-    goal: SearchReason,
+    goal: SearchGoal,
     target_copies: usize,
     /// The number of promises that count without being confirmed.
     relied_on: usize,
@@ -203,7 +203,7 @@ impl PromiseSearch {
             return vec![*node];
         }
         // A handover needs a successor, so the trusted members are queried one by one until one of them is willing.
-        if self.goal != SearchReason::Repair
+        if self.goal != SearchGoal::Repair
             && !self.trusted.iter().any(is_willing)
             && let Some(node) = self.trusted.iter().find(is_unqueried)
         {
@@ -212,7 +212,7 @@ impl PromiseSearch {
         let willing = self.candidates.iter().filter(|node| is_willing(node));
         let mut found = willing.count();
         // A leaving node does not rely on unconfirmed promises, because an offline member may never come back.
-        if self.goal != SearchReason::Leave {
+        if self.goal != SearchGoal::Leave {
             found += self.relied_on;
         }
         let missing = self.target_copies.saturating_sub(found);
@@ -253,7 +253,7 @@ impl PromiseSearch {
         let is_working = |node: &NodeId| self.reply_of(*node) == Some(KeepReply::Working);
         let trusted = self.trusted.iter().find(has_promised);
         // A leaving node takes its copy away in any case, so it settles for any member unless a trusted one is coming.
-        if self.goal == SearchReason::Leave && !self.trusted.iter().any(is_working) {
+        if self.goal == SearchGoal::Leave && !self.trusted.iter().any(is_working) {
             let untrusted = self.candidates.iter().find(has_promised);
             return trusted.or(untrusted).copied();
         }
@@ -262,8 +262,7 @@ impl PromiseSearch {
 
     /// Returns the successor if this node may withdraw now: nobody is still fetching, and a `Yield` has all its copies.
     pub fn successor_of_handover(&self) -> Option<NodeId> {
-        if self.has(KeepReply::Working) || (self.goal == SearchReason::Yield && !self.is_complete())
-        {
+        if self.has(KeepReply::Working) || (self.goal == SearchGoal::Yield && !self.is_complete()) {
             return None;
         }
         self.successor()

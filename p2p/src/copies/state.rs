@@ -128,7 +128,7 @@ pub struct ReplacedVersion {
     /// The rival's record.
     pub record: Box<PathRecord>,
     /// The rival's copies.
-    pub rival: WinningVersionAvailability,
+    pub rival: RivalAvailability,
     /// Whether the stored version still has a live record too.
     pub is_announced: bool,
     /// Whether the stored version has a valid signature of the cache.
@@ -157,7 +157,7 @@ pub enum LogSyncState {
 
 /// How available the winning version of a path is, as seen by a node that stores another version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct WinningVersionAvailability {
+pub struct RivalAvailability {
     /// Whether the cluster's S3 bucket or any member has it, even one that is offline.
     pub is_kept: bool,
     /// Whether it can be fetched now.
@@ -267,14 +267,14 @@ impl CacheMembers {
         directory: &Directory,
         hash: StorePathHash,
         nar: NarTag,
-    ) -> WinningVersionAvailability {
+    ) -> RivalAvailability {
         let promisers = self.copies(directory, &hash, nar, &[]).promised_by;
         let copies = promisers.iter().filter(|node| **node != self.me).count()
             + self.count_legacy_holders(directory, nar);
         let others = self.members.keys().filter(|node| **node != self.me).count();
         let is_in_bucket = self.is_durable(directory, hash, nar);
         let is_in_reach = self.is_in_reach(directory, hash, nar);
-        WinningVersionAvailability {
+        RivalAvailability {
             is_kept: copies > 0 || is_in_bucket || is_in_reach,
             is_in_reach,
             has_enough_copies: copies >= self.replicas.min(others).max(1),

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Instant;
 
-use crate::dialer::{AddressSource, DialState, DialTarget, Dialer, OUTBOUND_MAX};
+use crate::dialer::{AddressOrigin, DialState, DialTarget, Dialer, OUTBOUND_MAX};
 use crate::ids::NodeId;
 
 impl Dialer {
@@ -81,7 +81,7 @@ impl Dialer {
     ) -> Vec<NodeId> {
         self.update_selection(now);
         for entry in self.targets.values() {
-            if entry.origin == AddressSource::Configured {
+            if entry.origin == AddressOrigin::Configured {
                 dialed.retain(|node| entry.state != DialState::Connected(*node));
             }
         }
@@ -101,7 +101,7 @@ impl Dialer {
     /// limit on targets does not limit the cluster's size.
     fn add_member_addresses(&mut self, now: Instant, node: NodeId) {
         for address in Arc::clone(&self.list).addresses(&node) {
-            self.add_bare(now, Some(node), address.clone(), AddressSource::Remembered);
+            self.add_bare(now, Some(node), address.clone(), AddressOrigin::Remembered);
         }
     }
 }

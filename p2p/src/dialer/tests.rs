@@ -26,7 +26,7 @@ fn dialer() -> (Dialer, Instant) {
 }
 
 /// A dialer with an address for each of the nodes 1 to `count`.
-fn knowing(count: u8, origin: AddressSource) -> (Dialer, Instant) {
+fn knowing(count: u8, origin: AddressOrigin) -> (Dialer, Instant) {
     let (mut dialer, now) = dialer();
     for seed in 1..=count {
         dialer.add(now, &named(1, node(seed)), origin);
@@ -35,7 +35,7 @@ fn knowing(count: u8, origin: AddressSource) -> (Dialer, Instant) {
 }
 
 fn having_lost(count: u8) -> (Dialer, Instant) {
-    let (mut dialer, now) = knowing(count, AddressSource::Remembered);
+    let (mut dialer, now) = knowing(count, AddressOrigin::Remembered);
     for seed in 1..=count {
         dialer.on_connected(now, node(seed), None);
         dialer.on_disconnected(now, node(seed));
@@ -62,8 +62,8 @@ fn fail_for(dialer: &mut Dialer, start: Instant, time: Duration) -> usize {
 
 #[test]
 fn a_configured_address_is_dialed_at_once_and_not_twice() {
-    let (mut dialer, now) = knowing(1, AddressSource::Configured);
-    dialer.add(now, &named(2, node(1)), AddressSource::Configured);
+    let (mut dialer, now) = knowing(1, AddressOrigin::Configured);
+    dialer.add(now, &named(2, node(1)), AddressOrigin::Configured);
     let due = dialer.take_due_dials(now, 10);
     assert_eq!(due.len(), 1);
     assert_eq!(due[0].target, DialTarget::Node(node(1)));
@@ -74,7 +74,7 @@ fn a_configured_address_is_dialed_at_once_and_not_twice() {
 
 #[test]
 fn pauses_grow_and_are_bounded() {
-    let (mut dialer, now) = knowing(1, AddressSource::Configured);
+    let (mut dialer, now) = knowing(1, AddressOrigin::Configured);
     let first_minute = fail_for(&mut dialer, now, Duration::from_secs(60));
     assert!((4..=8).contains(&first_minute), "{first_minute}");
     let day = Duration::from_secs(24 * 3600);
@@ -85,18 +85,18 @@ fn pauses_grow_and_are_bounded() {
 
 #[test]
 fn refused_dial_is_not_retried_within_half_a_minute() {
-    let (mut dialer, now) = knowing(1, AddressSource::Configured);
+    let (mut dialer, now) = knowing(1, AddressOrigin::Configured);
     let due = dialer.take_due_dials(now, 1);
     dialer.on_dial_refused(now, &due[0].target);
     assert!(dialer.next_due_after(now).unwrap() >= now + BACKOFF_REFUSED / 2);
-    dialer.add(now, &named(2, node(1)), AddressSource::Discovered);
+    dialer.add(now, &named(2, node(1)), AddressOrigin::Discovered);
     assert!(dialer.next_due_after(now).unwrap() >= now + BACKOFF_REFUSED / 2);
 }
 
 #[test]
 fn a_lost_peer_is_dialed_again_within_a_second() {
     let (mut dialer, now) = dialer();
-    dialer.add(now, &at(1), AddressSource::Configured);
+    dialer.add(now, &at(1), AddressOrigin::Configured);
     let due = dialer.take_due_dials(now, 1);
     dialer.on_connected(now, node(1), Some(&due[0].target));
     assert_eq!(dialer.next_due_after(now), None);
@@ -109,7 +109,7 @@ fn a_lost_peer_is_dialed_again_within_a_second() {
 fn lost_peers_are_found_soon_after_a_partition_heals() {
     let (mut dialer, now) = having_lost(4);
     // A node that was never connected.
-    dialer.add(now, &named(1, node(5)), AddressSource::Remembered);
+    dialer.add(now, &named(1, node(5)), AddressOrigin::Remembered);
     fail_for(&mut dialer, now, Duration::from_secs(600));
     let corrected = now + Duration::from_secs(600);
     for seed in 1..=4 {
@@ -141,7 +141,7 @@ fn a_node_that_refuses_is_not_tried_again_because_another_one_is_back() {
 
 #[test]
 fn a_changed_network_makes_everybody_due() {
-    let (mut dialer, now) = knowing(8, AddressSource::Configured);
+    let (mut dialer, now) = knowing(8, AddressOrigin::Configured);
     fail_for(&mut dialer, now, Duration::from_secs(3600));
     let later = now + Duration::from_secs(3600);
     dialer.on_network_changed(later);
@@ -153,7 +153,7 @@ fn of_two_nodes_that_discover_each_other_one_waits() {
     let now = Instant::now();
     let first = |me: u8, other: u8| {
         let mut dialer = Dialer::new(node(me), 7);
-        dialer.add(now, &named(1, node(other)), AddressSource::Discovered);
+        dialer.add(now, &named(1, node(other)), AddressOrigin::Discovered);
         dialer.next_due_after(now).unwrap() - now
     };
     let one = first(1, 2);
@@ -176,24 +176,24 @@ fn invalid_addresses_are_ignored() {
         "/dns4/host",
         "/p2p/QmYyQSo1c1Ym7orWxLYvCrM2EmxFTANf8wXmmE7DWjhx5N",
     ] {
-        dialer.add(now, &text.parse().unwrap(), AddressSource::Configured);
+        dialer.add(now, &text.parse().unwrap(), AddressOrigin::Configured);
     }
-    dialer.add(now, &named(1, node(0)), AddressSource::Configured);
+    dialer.add(now, &named(1, node(0)), AddressOrigin::Configured);
     let long = format!("/dns4/{}/tcp/1", "a".repeat(ADDRESS_LEN_MAX));
-    dialer.add(now, &long.parse().unwrap(), AddressSource::Configured);
+    dialer.add(now, &long.parse().unwrap(), AddressOrigin::Configured);
     assert_eq!(dialer.known_addresses().count(), 0);
 }
 
 #[test]
 fn discovery_does_not_evict_configured_or_new_targets() {
-    let (mut dialer, now) = knowing(1, AddressSource::Configured);
+    let (mut dialer, now) = knowing(1, AddressOrigin::Configured);
     for port in 1..=2 * u16::try_from(TARGETS_MAX).unwrap() {
-        dialer.add(now, &at(port), AddressSource::Discovered);
+        dialer.add(now, &at(port), AddressOrigin::Discovered);
     }
     assert_eq!(dialer.targets.len(), TARGETS_MAX);
     assert!(dialer.targets.contains_key(&DialTarget::Node(node(1))));
     for port in 1..=100 {
-        dialer.add(now, &named(port, node(1)), AddressSource::Remembered);
+        dialer.add(now, &named(port, node(1)), AddressOrigin::Remembered);
     }
     assert_eq!(
         dialer.targets[&DialTarget::Node(node(1))].addresses.len(),
@@ -203,9 +203,9 @@ fn discovery_does_not_evict_configured_or_new_targets() {
 
 #[test]
 fn known_addresses_round_trip() {
-    let (mut dialer, now) = knowing(1, AddressSource::Configured);
-    dialer.add(now, &named(2, node(2)), AddressSource::Remembered);
-    dialer.add(now, &at(3), AddressSource::Configured);
+    let (mut dialer, now) = knowing(1, AddressOrigin::Configured);
+    dialer.add(now, &named(2, node(2)), AddressOrigin::Remembered);
+    dialer.add(now, &at(3), AddressOrigin::Configured);
     let mut again = Dialer::new(node(0), 7);
     for (address, origin) in dialer.known_addresses() {
         again.add(now, &address, origin);
@@ -217,7 +217,7 @@ fn known_addresses_round_trip() {
 fn attempts_at_a_time_are_bounded() {
     let (mut dialer, now) = dialer();
     for port in 1..=100 {
-        dialer.add(now, &at(port), AddressSource::Configured);
+        dialer.add(now, &at(port), AddressOrigin::Configured);
     }
     assert_eq!(dialer.take_due_dials(now, 3).len(), 3);
     assert_eq!(dialer.take_due_dials(now, 100).len(), DIALS_MAX - 3);
@@ -233,7 +233,7 @@ fn discovered_nodes_are_dialed_a_few_at_a_time() {
         seed[..4].copy_from_slice(&number.to_be_bytes());
         let peer = Identity::from_seed(seed).peer_id();
         let address = format!("/ip4/10.1.2.3/tcp/7746/p2p/{peer}");
-        dialer.add(now, &address.parse().unwrap(), AddressSource::Discovered);
+        dialer.add(now, &address.parse().unwrap(), AddressOrigin::Discovered);
     }
     let mut dialed = |after: u64| {
         let now = now + Duration::from_secs(after);
@@ -267,18 +267,18 @@ fn made_up_nodes_delay_others_by_a_minute_at_most() {
 fn reported_address_evicts_no_other() {
     let (mut dialer, now) = dialer();
     for port in 1..=ADDRESSES_MAX as u16 {
-        dialer.add(now, &named(port, node(1)), AddressSource::Remembered);
+        dialer.add(now, &named(port, node(1)), AddressOrigin::Remembered);
     }
     let known = dialer.targets[&DialTarget::Node(node(1))]
         .addresses
         .to_vec();
-    dialer.add(now, &named(99, node(1)), AddressSource::Reported);
+    dialer.add(now, &named(99, node(1)), AddressOrigin::Reported);
     assert_eq!(dialer.targets[&DialTarget::Node(node(1))].addresses, known);
 }
 
 #[test]
 fn reported_node_is_dialed() {
-    let (mut dialer, now) = knowing(1, AddressSource::Reported);
+    let (mut dialer, now) = knowing(1, AddressOrigin::Reported);
     let due = dialer.take_due_dials(now + TIE_BREAK_DELAY + JITTER_MAX, 10);
     assert_eq!(due.len(), 1);
     assert_eq!(due[0].target, DialTarget::Node(node(1)));
@@ -290,7 +290,7 @@ fn all_were_tried_once_each_is_connected_or_has_failed() {
     let (mut dialer, now) = dialer();
     assert!(dialer.has_tried_all(now), "there is nobody");
     for seed in 1..=3 {
-        dialer.add(now, &named(1, node(seed)), AddressSource::Configured);
+        dialer.add(now, &named(1, node(seed)), AddressOrigin::Configured);
     }
     assert_eq!(dialer.take_due_dials(now, 10).len(), 3);
     dialer.on_connected(now, node(1), None);
@@ -305,19 +305,19 @@ fn all_were_tried_once_each_is_connected_or_has_failed() {
 
 #[test]
 fn silent_private_addresses_do_not_block_a_public_one() {
-    let (mut dialer, now) = knowing(40, AddressSource::Configured);
+    let (mut dialer, now) = knowing(40, AddressOrigin::Configured);
     assert_eq!(dialer.take_due_dials(now, 100).len(), DIALS_MAX);
     dialer.add(
         now,
         &"/ip4/192.0.2.1/tcp/1".parse().unwrap(),
-        AddressSource::Configured,
+        AddressOrigin::Configured,
     );
     assert_eq!(dialer.take_due_dials(now, 100).len(), 1);
 }
 
 #[test]
 fn a_relayed_peer_is_dialed_about_once_a_minute() {
-    let (mut dialer, now) = knowing(1, AddressSource::Remembered);
+    let (mut dialer, now) = knowing(1, AddressOrigin::Remembered);
     dialer.set_relayed(node(1), true);
     let dials = fail_for(&mut dialer, now, Duration::from_secs(3600));
     assert!((50..80).contains(&dials), "{dials}");
@@ -368,7 +368,7 @@ fn a_node_that_has_not_caught_up_gives_nobody_up() {
 
 #[test]
 fn a_configured_address_outlasts_its_member() {
-    let (mut dialer, now) = knowing(2, AddressSource::Configured);
+    let (mut dialer, now) = knowing(2, AddressOrigin::Configured);
     dialer.set_members(with_jobs([2]));
     dialer.set_members(with_jobs([]));
     fail_for(&mut dialer, now, Duration::from_secs(60));

@@ -4,7 +4,7 @@
 
 use attic_store::StorePathHash;
 
-use crate::directory::changes::DirectoryEvent;
+use crate::directory::changes::DirectoryChange;
 use crate::directory::position::RecordPosition;
 use crate::directory::{AttachmentRow, Directory};
 use crate::ids::{CacheId, RecordId};
@@ -89,7 +89,7 @@ impl Directory {
         }
         self.attachments.insert(row);
         self.attached_keys.insert((row.key, row.hash, author));
-        self.changes.add(DirectoryEvent::Attachment {
+        self.changes.add(DirectoryChange::Attachment {
             cache: attachment.cache,
             hash: attachment.path,
         });

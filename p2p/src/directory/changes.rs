@@ -8,7 +8,7 @@ use crate::record::NarTag;
 
 /// A possible change. Query the directory for the new state.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum DirectoryEvent {
+pub enum DirectoryChange {
     /// A path of a cache appeared, changed or was removed.
     Path {
         /// The path's cache.
@@ -45,7 +45,7 @@ pub enum DirectoryEvent {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct FoldResult {
     /// Possible changes, in no particular order.
-    pub changes: Vec<DirectoryEvent>,
+    pub changes: Vec<DirectoryChange>,
     /// For each node whose checkpoint (compacted log) took effect, the number of the first segment to keep.
     pub obsolete_before: Vec<(NodeId, u64)>,
 }
@@ -53,14 +53,14 @@ pub struct FoldResult {
 /// A list of changes that collapses to `Everything` when it gets long.
 #[derive(Default)]
 pub(super) struct ChangeList {
-    pub(super) list: Vec<DirectoryEvent>,
+    pub(super) list: Vec<DirectoryChange>,
     pub(super) is_everything: bool,
     /// Survives a collapse. After `Everything`, a caller rechecks only the paths that it stores, and would miss these.
-    pub(super) always_listed: Vec<DirectoryEvent>,
+    pub(super) always_listed: Vec<DirectoryChange>,
 }
 
 impl ChangeList {
-    pub(super) fn add(&mut self, change: DirectoryEvent) {
+    pub(super) fn add(&mut self, change: DirectoryChange) {
         if self.list.len() >= CHANGES_MAX {
             self.mark_everything();
         }
@@ -69,7 +69,7 @@ impl ChangeList {
         }
     }
 
-    pub(super) fn add_always(&mut self, change: DirectoryEvent) {
+    pub(super) fn add_always(&mut self, change: DirectoryChange) {
         if self.always_listed.len() < ALWAYS_MAX {
             self.always_listed.push(change);
         }
@@ -80,9 +80,9 @@ impl ChangeList {
         self.list = Vec::new();
     }
 
-    pub(super) fn into_list(self) -> Vec<DirectoryEvent> {
+    pub(super) fn into_list(self) -> Vec<DirectoryChange> {
         if self.is_everything {
-            [vec![DirectoryEvent::Everything], self.always_listed].concat()
+            [vec![DirectoryChange::Everything], self.always_listed].concat()
         } else {
             self.list
         }

@@ -10,7 +10,7 @@ use attic_store::StorePathHash;
 use crate::directory::Directory;
 use crate::directory::position::RecordPosition;
 use crate::directory::removals::unix_seconds;
-use crate::directory::repeats::CiRecordsToCopy;
+use crate::directory::repeats::RecordsToRepeat;
 use crate::ids::{CacheId, NodeId, RecordId};
 use crate::log::{LogError, LogStore};
 use crate::membership::certificate::{CertIssuer, Certificate};
@@ -18,8 +18,8 @@ use crate::membership::gate::RENEWAL_GRACE;
 use crate::membership::scopes::Scopes;
 use crate::membership::time::UnixTime;
 use crate::record::{
-    Attachment, MemberAbilities, OriginalPush, PathReads, PathRecord, PathRemovalRecord, Record,
-    RemovalReason, TombstoneRecord,
+    Attachment, MemberAbilities, OriginalPush, PathRecord, PathRemovalRecord, Record,
+    RemovalReason, TombstoneRecord, TouchRecord,
 };
 
 impl Directory {
@@ -97,7 +97,7 @@ impl Directory {
         log: &L,
         heir: NodeId,
         job: NodeId,
-        repeats: &mut CiRecordsToCopy,
+        repeats: &mut RecordsToRepeat,
     ) -> Result<bool, LogError> {
         // A repeat counts only if its author may write the cache. Also, every stored segment must have been applied.
         let may_write_all = self
@@ -110,7 +110,7 @@ impl Directory {
             return Ok(false);
         };
         // The heir must not vouch for a revoked member, whose log therefore stays while a record needs a repeat.
-        let mut discarded = CiRecordsToCopy::default();
+        let mut discarded = RecordsToRepeat::default();
         let repeats = if self.is_revoked(job) {
             &mut discarded
         } else {
@@ -186,7 +186,7 @@ struct JobLogDropCheck<'a, L> {
     log: &'a L,
     heir: u32,
     job: u32,
-    repeats: &'a mut CiRecordsToCopy,
+    repeats: &'a mut RecordsToRepeat,
 }
 
 impl<L: LogStore> JobLogDropCheck<'_, L> {
@@ -320,7 +320,7 @@ impl<L: LogStore> JobLogDropCheck<'_, L> {
     }
 
     /// A *touch* reports reads, which delay the expiry of paths. Only the latest read of each path is repeated.
-    fn may_drop_touch(&mut self, mut touch: PathReads) -> bool {
+    fn may_drop_touch(&mut self, mut touch: TouchRecord) -> bool {
         self.directory.retain_touches_to_copy(self.heir, &mut touch);
         if touch.paths.is_empty() {
             return true;

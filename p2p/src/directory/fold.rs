@@ -15,7 +15,7 @@ use std::sync::Arc;
 use attic_store::StorePathHash;
 
 use crate::directory::author::{AuthorLog, DerivedState, EncryptedForCacheId, SegmentFoldAction};
-use crate::directory::changes::{DirectoryEvent, FoldResult};
+use crate::directory::changes::{DirectoryChange, FoldResult};
 use crate::directory::position::RecordPosition;
 use crate::directory::{
     Directory, PathRow, RecordUnsealer, RemovalRow, SegmentRejection, StoredInBucketRow, reversed,
@@ -23,7 +23,7 @@ use crate::directory::{
 use crate::ids::{CacheId, NodeId, RecordId};
 use crate::log::{LogError, LogStore};
 use crate::membership::certificate::Certificate;
-use crate::membership::revocation::{Revocation, RevokeTarget};
+use crate::membership::revocation::{Revocation, RevocationSubject};
 use crate::membership::time::UnixTime;
 use crate::record::{KeyGrant, NarTag, PathRecord, RawRecord, Record, RemovalReason, SealedRecord};
 use crate::segment::{ForkProof, Segment};
@@ -100,7 +100,7 @@ impl Directory {
         &mut self,
         unseal: Arc<dyn RecordUnsealer>,
         log: &mut L,
-    ) -> Result<Vec<DirectoryEvent>, LogError> {
+    ) -> Result<Vec<DirectoryChange>, LogError> {
         self.unseal = unseal;
         let authors = self.authors.iter();
         let undecrypted = authors.filter(|(_, author)| author.derived.has_undecrypted);
@@ -273,7 +273,7 @@ impl Directory {
     }
 
     /// Records that `author` has a sealed record for its cache. `None` if `author` has too many caches.
-    fn track_sealed_cache(&mut self, author: u32, opened: &DecodedRecord) -> Option<()> {
+    fn track_sealed_cache(&mut self, author: u32, opened: &OpenedRecord) -> Option<()> {
         let Some(cache) = opened.seal else {
             return Some(());
         };
@@ -291,8 +291,8 @@ impl Directory {
     }
 
     /// Decodes a record of `author`, decrypting it if possible.
-    pub(super) fn decode_record(&self, author: u32, raw: &RawRecord<'_>) -> DecodedRecord {
-        let mut opened = DecodedRecord::default();
+    pub(super) fn decode_record(&self, author: u32, raw: &RawRecord<'_>) -> OpenedRecord {
+        let mut opened = OpenedRecord::default();
         match raw.decode() {
             Record::Unknown { .. } => {}
             Record::Sealed(sealed) => {
@@ -327,7 +327,7 @@ impl Directory {
             Record::Contact(contact) => {
                 self.derived(author)?.contact = Some(Box::new(contact));
                 self.changes
-                    .add(DirectoryEvent::Member(self.nodes.name(author)));
+                    .add(DirectoryChange::Member(self.nodes.name(author)));
             }
             Record::Presence(presence) => self.fold_presence(author, presence)?,
             Record::Tombstones(tombstones) => self.fold_tombstones(author, &tombstones)?,
@@ -348,7 +348,7 @@ impl Directory {
                 let node = signed.check(&self.genesis)?.node;
                 self.charge_quota(author, None)?;
                 self.rights.insert(node, signed.rank(), signed, author);
-                self.changes.add(DirectoryEvent::Member(node));
+                self.changes.add(DirectoryChange::Member(node));
             }
             Record::Cache(signed) => {
                 let config = signed.verify_owner().ok()?;
@@ -357,7 +357,7 @@ impl Directory {
                 // Of several statements about one subject, the highest rank wins. The hash breaks ties.
                 let rank = (config.version, hash(&signed.encode()));
                 self.caches.insert(cache, rank, signed, author);
-                self.changes.add(DirectoryEvent::Cache(cache));
+                self.changes.add(DirectoryChange::Cache(cache));
             }
             Record::Grant(signed) => self.fold_grant(author, position, signed)?,
             Record::Forget(signed) => {
@@ -366,7 +366,7 @@ impl Directory {
             }
             Record::Pin(pin) => {
                 self.charge_quota(author, seal)?;
-                self.changes.add(DirectoryEvent::Pins(pin.cache));
+                self.changes.add(DirectoryChange::Pins(pin.cache));
                 let named = self.pin_names.entry((pin.cache, pin.name.clone()));
                 named.or_default().insert((author, position));
                 self.pins.insert((author, position), pin);
@@ -401,7 +401,7 @@ impl Directory {
             let dot = self.dot(author, position);
             let subject = (grant.cache, grant.node, grant.right);
             let rank = (u64::from(grant.epoch), hash(&signed.encode()));
-            self.changes.add(DirectoryEvent::Grant(grant.node));
+            self.changes.add(DirectoryChange::Grant(grant.node));
             self.grants.insert(subject, rank, (signed, dot), author);
         }
         Some(())
@@ -491,7 +491,7 @@ impl Directory {
         };
         for tag in tags {
             if holders.set(tag, author, is_stored) {
-                self.changes.add(DirectoryEvent::Holders(tag));
+                self.changes.add(DirectoryChange::Holders(tag));
             }
         }
     }
@@ -534,7 +534,7 @@ impl Directory {
             };
             match opened.and_then(|opened| opened.record) {
                 Some(Record::Path(path)) => self.changes.add(path_change(&path)),
-                Some(Record::Pin(pin)) => self.changes.add(DirectoryEvent::Pins(pin.cache)),
+                Some(Record::Pin(pin)) => self.changes.add(DirectoryChange::Pins(pin.cache)),
                 Some(_) | None => {}
             }
         }
@@ -558,7 +558,7 @@ impl Directory {
             }
         }
         self.changes
-            .add(DirectoryEvent::Durable(self.nodes.name(by)));
+            .add(DirectoryChange::Durable(self.nodes.name(by)));
     }
 
     /// Indexes the author's own certificate, the newest first. Publishing one also undoes an earlier `Left` record.
@@ -571,7 +571,7 @@ impl Directory {
         self.charge_quota(author, None)?;
         let rank = (signed.value().issued_at.0, hash(&signed.encode()));
         self.members.insert(node, rank, signed, author);
-        self.changes.add(DirectoryEvent::Member(node));
+        self.changes.add(DirectoryChange::Member(node));
         Some(())
     }
 
@@ -583,7 +583,7 @@ impl Directory {
             None => self.staying.insert(node),
         };
         if std::mem::replace(&mut self.derived(author)?.left_at, left) != left {
-            self.changes.add(DirectoryEvent::Member(node));
+            self.changes.add(DirectoryChange::Member(node));
         }
         Some(())
     }
@@ -595,10 +595,10 @@ impl Directory {
         if self.revocations.insert(key, signed, carrier) {
             self.has_new_cut = true;
             match subject {
-                RevokeTarget::Node(node) => self.changes.add(DirectoryEvent::Member(node)),
+                RevocationSubject::Node(node) => self.changes.add(DirectoryChange::Member(node)),
                 // Any node that joined with this ticket may have lost its rights.
-                RevokeTarget::Invite(_) => self.changes.mark_everything(),
-                RevokeTarget::Cache(cache) => self.changes.add(DirectoryEvent::Cache(cache)),
+                RevocationSubject::Invite(_) => self.changes.mark_everything(),
+                RevocationSubject::Cache(cache) => self.changes.add(DirectoryChange::Cache(cache)),
             }
         }
     }
@@ -651,7 +651,7 @@ impl Directory {
         });
         for row in removed {
             self.unlink_nar(&row);
-            self.changes.add(DirectoryEvent::Path {
+            self.changes.add(DirectoryChange::Path {
                 cache: self.cache_numbers.name(row.cache),
                 hash: row.store_path_hash(),
             });
@@ -659,12 +659,12 @@ impl Directory {
         let sealed = self.sealed_holders.values_mut();
         for holders in std::iter::once(&mut self.holders).chain(sealed) {
             let released = holders.remove_nodes(authors).into_iter();
-            released.for_each(|tag| self.changes.add(DirectoryEvent::Holders(tag)));
+            released.for_each(|tag| self.changes.add(DirectoryChange::Holders(tag)));
         }
         self.sealed_holders.retain(|_, holders| holders.len() > 0);
         for (cache, promises) in &mut self.promises {
             if !promises.remove_nodes(authors).is_empty() {
-                self.changes.add(DirectoryEvent::PromiseWithdrawn(*cache));
+                self.changes.add(DirectoryChange::PromiseWithdrawn(*cache));
             }
         }
         let stays = |author: u32| !authors.contains(&author);
@@ -685,17 +685,17 @@ impl Directory {
         }
         let rights = self.rights.remove_carriers(authors);
         for node in [self.members.remove_carriers(authors), rights].concat() {
-            self.changes.add(DirectoryEvent::Member(node));
+            self.changes.add(DirectoryChange::Member(node));
         }
         for cache in self.caches.remove_carriers(authors) {
-            self.changes.add(DirectoryEvent::Cache(cache));
+            self.changes.add(DirectoryChange::Cache(cache));
         }
         for (_, node, _) in self.grants.remove_carriers(authors) {
-            self.changes.add(DirectoryEvent::Grant(node));
+            self.changes.add(DirectoryChange::Grant(node));
         }
         self.pins.retain(|(by, _), pin| {
             if authors.contains(by) {
-                self.changes.add(DirectoryEvent::Pins(pin.cache));
+                self.changes.add(DirectoryChange::Pins(pin.cache));
             }
             !authors.contains(by)
         });
@@ -723,7 +723,7 @@ impl Directory {
             self.drop_void_removals();
             while let Some(number) = self.first_void_log() {
                 let node = self.nodes.name(number);
-                self.changes.add(DirectoryEvent::Member(node));
+                self.changes.add(DirectoryChange::Member(node));
                 self.clear_authors(&BTreeSet::from([number]));
                 self.authors.remove(&number);
                 if !self.forks.contains(&node) {
@@ -760,7 +760,7 @@ impl Directory {
 }
 
 #[derive(Default)]
-pub(super) struct DecodedRecord {
+pub(super) struct OpenedRecord {
     /// `None` if it is of a newer version, damaged, undecrypted, or not valid inside its seal.
     pub(super) record: Option<Record>,
     pub(super) seal: EncryptedForCacheId,
@@ -768,10 +768,10 @@ pub(super) struct DecodedRecord {
     is_undecrypted: bool,
 }
 
-fn path_change(path: &PathRecord) -> DirectoryEvent {
+fn path_change(path: &PathRecord) -> DirectoryChange {
     let cache = path.cache;
     let hash = *path.info.path.hash();
-    DirectoryEvent::Path { cache, hash }
+    DirectoryChange::Path { cache, hash }
 }
 
 /// A sealed record must concern its own cache and must not be of a kind that all nodes need to read.

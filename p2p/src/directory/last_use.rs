@@ -14,7 +14,7 @@ use crate::directory::{Directory, LastReadRow, RemovalRow};
 use crate::ids::CacheId;
 use crate::log::{LogError, LogStore};
 use crate::membership::time::UnixTime;
-use crate::record::{PathReads, PathTag, Record};
+use crate::record::{PathTag, Record, TouchRecord};
 
 impl Directory {
     /// The usage of up to `limit` published, unremoved paths after `after`, in order. Signatures are not checked.
@@ -87,7 +87,7 @@ impl Directory {
         &mut self,
         author: u32,
         encrypted_for: EncryptedForCacheId,
-        touch: &PathReads,
+        touch: &TouchRecord,
     ) -> Option<()> {
         let cache = self.intern_cache(author, touch.cache)?;
         let hour = touch.hour;
@@ -114,7 +114,7 @@ impl Directory {
     }
 
     /// Whether a touch is too old to retain any path, as of the latest time in its author's log (`hlc`, milliseconds).
-    fn is_too_old(&self, author: u32, touch: &PathReads) -> bool {
+    fn is_too_old(&self, author: u32, touch: &TouchRecord) -> bool {
         let period = self.cache(touch.cache).and_then(|config| config.retention);
         let now = self.authors.get(&author).map(|author| author.hlc / 1000);
         let (Some(period), Some(now)) = (period, now) else {
@@ -126,7 +126,7 @@ impl Directory {
     }
 
     /// The paths of `touch` that a compaction of its author's log must keep: those for which it is the latest touch.
-    pub(super) fn live_touches(&self, author: u32, touch: &PathReads) -> Vec<PathTag> {
+    pub(super) fn live_touches(&self, author: u32, touch: &TouchRecord) -> Vec<PathTag> {
         let Some(cache) = self.cache_numbers.number(&touch.cache) else {
             return Vec::new();
         };
@@ -140,7 +140,7 @@ impl Directory {
 
     /// Before the log of an ended CI job is dropped, the administrator `heir` copies its touches into its own log. This
     /// keeps the paths of `touch` that need copying: nobody has read them later, and `heir` has not copied them yet.
-    pub(super) fn retain_touches_to_copy(&self, heir: u32, touch: &mut PathReads) {
+    pub(super) fn retain_touches_to_copy(&self, heir: u32, touch: &mut TouchRecord) {
         let Some((cache, _)) = self.live_cache(touch.cache) else {
             touch.paths.clear();
             return;

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use attic_store::StorePathHash;
 
 use crate::directory::Directory;
-use crate::directory::changes::DirectoryEvent;
+use crate::directory::changes::DirectoryChange;
 use crate::ids::{CacheId, NodeId, RecordId};
 use crate::record::{
     LogPosition, MemberAbilities, MemberContact, MemberPresence, NarTag, PromiseRecord, VersionTag,
@@ -172,7 +172,7 @@ impl Directory {
         for version in &promises.versions {
             if of_cache.set(version.0, author, is_promised) && !is_promised {
                 self.changes
-                    .add(DirectoryEvent::PromiseWithdrawn(promises.cache));
+                    .add(DirectoryChange::PromiseWithdrawn(promises.cache));
             }
         }
         Some(())
@@ -183,7 +183,7 @@ impl Directory {
         // A heartbeat that only advances the time is not reported as a change.
         if !last.is_some_and(|last| last.matches_except_time(&presence)) {
             self.changes
-                .add(DirectoryEvent::Member(self.nodes.name(author)));
+                .add(DirectoryChange::Member(self.nodes.name(author)));
         }
         Some(())
     }

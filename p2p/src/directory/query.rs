@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use attic_store::{CacheName, NarHash, PublicKey, StorePathHash};
 
-use crate::directory::fold::DecodedRecord;
+use crate::directory::fold::OpenedRecord;
 use crate::directory::position::RecordPosition;
 use crate::directory::views::{CacheView, PinView, RecordLiveness, fallback_names};
 use crate::directory::{Directory, NarRow, PathRow};
@@ -480,7 +480,7 @@ impl Directory {
         &self,
         dot: &RecordId,
         log: &dyn LogStore,
-    ) -> Result<Option<DecodedRecord>, LogError> {
+    ) -> Result<Option<OpenedRecord>, LogError> {
         let locate =
             |(author, position)| Some((author, self.authors.get(&author)?.segment_of(position)?));
         let Some((author, seq)) = self.locate(dot).and_then(locate) else {

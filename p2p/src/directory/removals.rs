@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use attic_store::{CacheName, NarHash, StorePathHash};
 
-use crate::directory::changes::DirectoryEvent;
+use crate::directory::changes::DirectoryChange;
 use crate::directory::views::{PathStatus, RenewalOfRemovedPush};
 use crate::directory::{Directory, Tombstone};
 use crate::ids::{CacheId, NodeId, RecordId};
@@ -580,7 +580,7 @@ impl Directory {
                 self.quarantined_versions.insert(tombstone, versions);
             }
             // The change is reported even without a record, since the path may be stored from a peer's reply.
-            self.changes.add(DirectoryEvent::Path {
+            self.changes.add(DirectoryChange::Path {
                 cache: tombstones.cache,
                 hash: *hash,
             });

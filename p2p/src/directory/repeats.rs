@@ -10,7 +10,7 @@ use crate::record::Record;
 
 /// The live records of ended CI jobs that are missing from the administrator's log.
 #[derive(Debug, Default)]
-pub struct CiRecordsToCopy {
+pub struct RecordsToRepeat {
     /// The paths to publish again. One record replaces all pushes of a path.
     pub paths: BTreeSet<(CacheId, StorePathHash)>,
     /// Other records, each with the cache whose readers must get it.

@@ -4,13 +4,13 @@
 
 use attic_store::{Signature, StorePathHash};
 
-use crate::directory::changes::DirectoryEvent;
+use crate::directory::changes::DirectoryChange;
 use crate::directory::position::RecordPosition;
 use crate::directory::{AddedSignaturesRow, Directory};
 use crate::ids::CacheId;
 use crate::log::{LogError, LogStore};
 use crate::membership::time::UnixTime;
-use crate::record::{AddedSignatures, CacheConfig, PathRecord, Record};
+use crate::record::{CacheConfig, PathRecord, Record, SignatureNotes};
 
 impl Directory {
     /// Adds the valid signatures from a path's notes, and removes the signatures of retired keys.
@@ -71,7 +71,7 @@ impl Directory {
         &mut self,
         author: u32,
         position: RecordPosition,
-        notes: AddedSignatures,
+        notes: SignatureNotes,
     ) -> Option<()> {
         let cache = self.intern_cache(author, notes.cache)?;
         for name in notes.ended_keys {
@@ -94,7 +94,7 @@ impl Directory {
                 author,
                 position,
             });
-            self.changes.add(DirectoryEvent::Path {
+            self.changes.add(DirectoryChange::Path {
                 cache: notes.cache,
                 hash: note.hash,
             });
@@ -107,7 +107,7 @@ impl Directory {
         &self,
         author: u32,
         position: RecordPosition,
-        notes: &mut AddedSignatures,
+        notes: &mut SignatureNotes,
     ) -> bool {
         let id = notes.cache;
         if let Some(cache) = self.cache_numbers.number(&id)

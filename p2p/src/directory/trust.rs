@@ -16,7 +16,7 @@ use crate::directory::statements::StatementWithLogs;
 use crate::ids::{CacheId, NodeId};
 use crate::membership::Role;
 use crate::membership::certificate::{CertIssuer, Certificate};
-use crate::membership::revocation::{Revocation, RevokeTarget};
+use crate::membership::revocation::{Revocation, RevocationSubject};
 use crate::membership::rights::MemberRights;
 use crate::membership::scopes::Scopes;
 use crate::membership::time::UnixTime;
@@ -65,12 +65,12 @@ impl Directory {
 
     /// Whether the cluster key revoked `node`.
     pub fn is_revoked(&self, node: NodeId) -> bool {
-        self.is_subject_revoked(RevokeTarget::Node(node))
+        self.is_subject_revoked(RevocationSubject::Node(node))
     }
 
     /// When `node` was first revoked, by the administrator's clock.
     pub fn revoked_at(&self, node: NodeId) -> Option<UnixTime> {
-        let revocations = self.revocations_of(RevokeTarget::Node(node));
+        let revocations = self.revocations_of(RevocationSubject::Node(node));
         revocations.map(|revocation| revocation.at).min()
     }
 
@@ -170,7 +170,7 @@ impl Directory {
         certificate.is_ok_and(|certificate| certificate.node == author)
     }
 
-    fn is_subject_revoked(&self, subject: RevokeTarget) -> bool {
+    fn is_subject_revoked(&self, subject: RevocationSubject) -> bool {
         self.revocations_of(subject).next().is_some()
     }
 
@@ -181,7 +181,7 @@ impl Directory {
 
     pub(crate) fn revocations_of(
         &self,
-        subject: RevokeTarget,
+        subject: RevocationSubject,
     ) -> impl Iterator<Item = &Revocation> {
         let from = self.revocations.range_from((subject, [0; 32]));
         let of_subject = from.take_while(move |((other, _), _)| *other == subject);
@@ -193,8 +193,8 @@ impl Directory {
             CertIssuer::Cluster => false,
             CertIssuer::Delegate(delegation) => {
                 let key = delegation.value().key;
-                self.is_subject_revoked(RevokeTarget::Node(key))
-                    || self.is_subject_revoked(RevokeTarget::Invite(key))
+                self.is_subject_revoked(RevocationSubject::Node(key))
+                    || self.is_subject_revoked(RevocationSubject::Invite(key))
             }
         }
     }
@@ -259,7 +259,7 @@ impl Directory {
     /// Whether the cluster key has revoked a cache, which permanently removes its paths. Unlike marking the cache as
     /// destroyed in its configuration, this needs no owner key.
     pub fn is_ended(&self, cache: CacheId) -> bool {
-        self.is_subject_revoked(RevokeTarget::Cache(cache))
+        self.is_subject_revoked(RevocationSubject::Cache(cache))
     }
 
     /// The nodes that published a cache's configuration, and so have or had its owner key.

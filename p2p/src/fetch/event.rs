@@ -7,7 +7,7 @@ use thiserror::Error;
 
 use crate::ids::NodeId;
 use crate::peer_stats::DownloadUrgency;
-use crate::wire::{ChunkRange, SectionAvailability};
+use crate::wire::{ChunkRange, HeldSections};
 
 /// Network distance of a source. Nearer sources are preferred.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -61,13 +61,13 @@ impl RequestId {
 #[expect(missing_docs, reason = "most fields explain themselves")]
 pub enum FetchEvent {
     /// A peer announced its sections, replacing its earlier announcement. A peer that is still fetching sends
-    /// [`SectionAvailability::Partial`], even if empty. A bitmap of the wrong length disqualifies the peer.
+    /// [`HeldSections::Partial`], even if empty. A bitmap of the wrong length disqualifies the peer.
     SourceAnnounced {
         node: NodeId,
         /// Its distance.
         tier: SourceTier,
         /// Its sections.
-        have: SectionAvailability,
+        have: HeldSections,
     },
     /// A source gained sections.
     SectionsGained {

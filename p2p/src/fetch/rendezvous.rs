@@ -5,7 +5,7 @@ use std::time::Duration;
 
 /// The result of rendezvous hashing, by which all nodes of the crowd compute the same ranks without any messages.
 #[derive(Debug)]
-pub(super) struct CrowdRanking {
+pub(super) struct RendezvousRanking {
     /// When a member of the crowd last got a scarce section, or a source was added or changed.
     pub(super) progressed_at: Duration,
     /// How often the set of sources had changed when `ranks` was computed. `u64::MAX` forces the first computation.
@@ -21,7 +21,7 @@ pub(super) struct CrowdRanking {
     pub(super) shares_line: bool,
 }
 
-impl CrowdRanking {
+impl RendezvousRanking {
     pub(super) fn new(now: Duration) -> Self {
         Self {
             progressed_at: now,

@@ -32,7 +32,7 @@ fn source(number: u8, tier: SourceTier) -> FetchEvent {
     FetchEvent::SourceAnnounced {
         node: node(number),
         tier,
-        have: SectionAvailability::Complete,
+        have: HeldSections::Complete,
     }
 }
 
@@ -134,7 +134,7 @@ fn nothing_beyond_the_read_ahead_is_requested() {
 #[test]
 fn the_nearest_source_is_used() {
     let (mut fetch, mut peers) = fetch(200, u64::MAX);
-    let have = SectionAvailability::Partial(SectionSet::empty(fetch.layout.sections()));
+    let have = HeldSections::Partial(SectionSet::empty(fetch.layout.sections()));
     let nothing_yet = FetchEvent::SourceAnnounced {
         node: node(3),
         tier: SourceTier::Origin,
@@ -156,7 +156,7 @@ fn behind_an_intent() -> (FetchScheduler, PeerTable) {
     let neighbour = FetchEvent::SourceAnnounced {
         node: node(1),
         tier: SourceTier::Lan,
-        have: SectionAvailability::Partial(SectionSet::empty(1)),
+        have: HeldSections::Partial(SectionSet::empty(1)),
     };
     for event in [neighbour, intent(), source(2, SourceTier::Site)] {
         assert!(requested(&fetch.handle(at(0), event, &mut peers)).is_empty());
@@ -459,10 +459,10 @@ fn event() -> impl Strategy<Value = FetchEvent> {
     let request = || (0u32..40).prop_map(RequestId);
     let chunk = || 0u32..210;
     let have = prop_oneof![
-        Just(SectionAvailability::Nothing),
-        Just(SectionAvailability::Complete),
-        (0u32..45).prop_map(|len| SectionAvailability::Partial(SectionSet::empty(len))),
-        (0u32..45).prop_map(|len| SectionAvailability::Partial(SectionSet::full(len))),
+        Just(HeldSections::Nothing),
+        Just(HeldSections::Complete),
+        (0u32..45).prop_map(|len| HeldSections::Partial(SectionSet::empty(len))),
+        (0u32..45).prop_map(|len| HeldSections::Partial(SectionSet::full(len))),
     ];
     let tier = prop_oneof![
         Just(SourceTier::Lan),

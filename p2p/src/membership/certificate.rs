@@ -130,7 +130,7 @@ impl Certificate {
     /// The open (multi-use) ticket with which the node has issued this certificate to itself, if it has.
     pub fn open_ticket(&self) -> Option<&Delegation> {
         match &self.issuer {
-            CertIssuer::Delegate(signed) if signed.value().usage == DelegationPurpose::Invite => {
+            CertIssuer::Delegate(signed) if signed.value().usage == DelegatedKeyUsage::Invite => {
                 Some(signed.value())
             }
             CertIssuer::Delegate(_) | CertIssuer::Cluster => None,
@@ -196,7 +196,7 @@ pub struct Delegation {
     /// The key that may issue certificates.
     pub key: NodeId,
     /// The key's purpose.
-    pub usage: DelegationPurpose,
+    pub usage: DelegatedKeyUsage,
     /// The highest role it may give.
     pub role: Role,
     /// The widest scopes it may give.
@@ -209,7 +209,7 @@ pub struct Delegation {
 
 /// The purpose of a delegated key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum DelegationPurpose {
+pub enum DelegatedKeyUsage {
     /// The key of an *open ticket*: an invitation whose holders issue their own certificates with it.
     Invite,
     /// The key of a node that issues certificates to joining nodes, and renews them.

@@ -1,11 +1,11 @@
 //! Test fixtures: the keys, certificates and revocations of a small cluster.
 
 use super::certificate::{
-    CertIssuer, Certificate, CertificateSubject, Delegation, DelegationPurpose,
+    CertIssuer, Certificate, CertificateSubject, DelegatedKeyUsage, Delegation,
 };
 use super::genesis::{ClusterGenesis, ClusterKey};
 use super::invite::{InviteKey, InviteTerms};
-use super::revocation::{Revocation, RevokeTarget};
+use super::revocation::{Revocation, RevocationSubject};
 use super::scopes::Scopes;
 use super::sealing::OpeningKey;
 use super::time::UnixTime;
@@ -54,7 +54,7 @@ pub(crate) fn certificate(number: u8) -> Certificate {
 }
 
 /// A delegation that allows reading everything and writing `team-*`, for ten days.
-pub(crate) fn delegation(key: NodeId, usage: DelegationPurpose) -> Delegation {
+pub(crate) fn delegation(key: NodeId, usage: DelegatedKeyUsage) -> Delegation {
     Delegation {
         version: VERSION,
         cluster: genesis().cluster_id(),
@@ -82,7 +82,7 @@ pub(crate) fn terms() -> InviteTerms {
     }
 }
 
-pub(crate) fn revocation(subject: RevokeTarget) -> Signed<Revocation> {
+pub(crate) fn revocation(subject: RevocationSubject) -> Signed<Revocation> {
     let revocation = Revocation::new(genesis().cluster_id(), subject, NOW);
     Signed::new(revocation, &cluster_key())
 }
@@ -104,7 +104,7 @@ pub(crate) fn widest_delegation(signer: &impl StatementSigner) -> Signed<Delegat
         role: Role::Keeper,
         scopes: widest_scopes(),
         not_after: UnixTime(u64::MAX),
-        ..delegation(signer.public(), DelegationPurpose::Issuer)
+        ..delegation(signer.public(), DelegatedKeyUsage::Issuer)
     };
     Signed::new(widest, &cluster_key())
 }

@@ -3,7 +3,7 @@
 //! renews certificates, but with an *open* ticket a node issues its own. Secrets for a node are encrypted to its public
 //! *sealing key*. The *cluster key* is the root of trust, and is named in `genesis`, the cluster's founding record.
 //!
-//! The checks are pure: [`check_hello`] and [`check_reply`] decide from a [`GateSnapshot`] of the node's state.
+//! The checks are pure: [`check_hello`] and [`check_reply`] decide from a [`GateView`] of the node's state.
 //! [`MemberGate`] connects them to the transport and does the I/O: it consults the issuer's on-disk invitation table
 //! and passes on received revocations and certificates.
 //!
@@ -28,7 +28,7 @@ use serde::de::DeserializeOwned;
 use crate::ids::NodeId;
 use crate::membership::address::NodeAddress;
 use crate::membership::certificate::{
-    CertIssuer, Certificate, CertificateSubject, DelegationPurpose,
+    CertIssuer, Certificate, CertificateSubject, DelegatedKeyUsage,
 };
 use crate::membership::genesis::ClusterGenesis;
 use crate::membership::hello::{
@@ -38,7 +38,7 @@ use crate::membership::hello::{
 use crate::membership::invite::InviteKey;
 use crate::membership::legacy_nodes::LegacyNodePolicy;
 use crate::membership::refusal::AdmissionRefusal;
-use crate::membership::revocation::{Revocation, RevocationSet, RevokeTarget};
+use crate::membership::revocation::{Revocation, RevocationSet, RevocationSubject};
 use crate::membership::rights::MemberRights;
 use crate::membership::sealing::SealingKey;
 use crate::membership::time::UnixTime;
@@ -50,7 +50,7 @@ pub const RENEWAL_GRACE: Duration = Duration::from_secs(180 * 24 * 60 * 60);
 
 /// A snapshot of the state that admission depends on.
 #[derive(Clone, Debug)]
-pub struct GateSnapshot {
+pub struct GateView {
     /// This node.
     pub node: NodeId,
     /// This node's sealing key.
@@ -77,7 +77,7 @@ pub struct GateSnapshot {
     pub legacy_nodes: LegacyNodePolicy,
 }
 
-impl GateSnapshot {
+impl GateView {
     /// The rights that replace those in the certificate of `node`.
     pub fn rights_of(&self, node: &NodeId) -> Option<&MemberRights> {
         self.rights.get(node).map(Signed::value)
@@ -143,7 +143,7 @@ pub enum GateDecision {
 
 /// Checks the hello of `remote`, which the handshake has authenticated.
 pub fn check_hello(
-    view: &GateSnapshot,
+    view: &GateView,
     now: UnixTime,
     remote: NodeId,
     hello: &Hello,
@@ -155,7 +155,7 @@ pub fn check_hello(
 }
 
 fn check_member(
-    view: &GateSnapshot,
+    view: &GateView,
     now: UnixTime,
     remote: NodeId,
     certificate: &Signed<Certificate>,
@@ -188,7 +188,7 @@ fn check_member(
 
 /// Checks a renewal request from the connected member `remote`. `None` if it is not due or this node is no issuer.
 pub fn check_renewal(
-    view: &GateSnapshot,
+    view: &GateView,
     now: UnixTime,
     remote: NodeId,
     certificate: &Signed<Certificate>,
@@ -201,7 +201,7 @@ pub fn check_renewal(
 
 /// Checks a renewed certificate before this node adopts it.
 pub fn check_renewed<'a>(
-    view: &GateSnapshot,
+    view: &GateView,
     now: UnixTime,
     renewed: &'a Signed<Certificate>,
 ) -> Result<&'a Certificate, AdmissionRefusal> {
@@ -213,7 +213,7 @@ pub fn check_renewed<'a>(
 }
 
 fn check_join(
-    view: &GateSnapshot,
+    view: &GateView,
     remote: NodeId,
     join: &JoinCredential,
 ) -> Result<GateDecision, AdmissionRefusal> {
@@ -225,7 +225,10 @@ fn check_join(
     if proof.joiner != remote || proof.listener != view.node {
         return Err(AdmissionRefusal::BadProof);
     }
-    if view.revocations.get(RevokeTarget::Node(remote)).is_some()
+    if view
+        .revocations
+        .get(RevocationSubject::Node(remote))
+        .is_some()
         || view.forgotten.contains(&remote)
     {
         return Err(AdmissionRefusal::Revoked);
@@ -243,7 +246,7 @@ fn check_join(
 
 /// Verifies the reply of `remote`, which the handshake has authenticated. Fails if either side refuses the other.
 pub fn check_reply(
-    view: &GateSnapshot,
+    view: &GateView,
     now: UnixTime,
     remote: NodeId,
     reply: HelloReply,
@@ -291,14 +294,14 @@ pub fn check_reply(
 
 /// Accepts a certificate only if it is valid, names this node's keys, and is signed by the cluster or an issuer.
 fn check_granted_certificate<'a>(
-    view: &GateSnapshot,
+    view: &GateView,
     now: UnixTime,
     granted: &'a Signed<Certificate>,
 ) -> Result<&'a Certificate, AdmissionRefusal> {
     let granted = granted.check(&view.genesis, now)?;
     let by_issuer = match &granted.issuer {
         CertIssuer::Cluster => true,
-        CertIssuer::Delegate(delegation) => delegation.value().usage == DelegationPurpose::Issuer,
+        CertIssuer::Delegate(delegation) => delegation.value().usage == DelegatedKeyUsage::Issuer,
     };
     if !by_issuer || granted.node != view.node || granted.sealing_key != view.sealing_key {
         return Err(AdmissionRefusal::Malformed);
@@ -312,7 +315,7 @@ pub trait GateBackend: Send + Sync + 'static {
     fn now(&self) -> UnixTime;
 
     /// The current snapshot. Never waits for disk or network.
-    fn view(&self) -> Arc<GateSnapshot>;
+    fn view(&self) -> Arc<GateView>;
 
     /// Redeems the ticket whose public key is `invite` for `joiner`, and issues its certificate.
     ///
@@ -418,7 +421,7 @@ impl<S: GateBackend> MemberGate<S> {
         let revocations = &self.state.view().revocations;
         let found = match shown {
             Credential::Member(certificate) => revocations.for_certificate(certificate.value()),
-            Credential::Join(_) => revocations.signed(RevokeTarget::Node(remote)),
+            Credential::Join(_) => revocations.signed(RevocationSubject::Node(remote)),
         };
         found.cloned()
     }

@@ -6,7 +6,7 @@
 //!
 //! Certificates from a revoked ticket or *issuer* (a member that certifies others) are also refused, because anyone
 //! with that key could have backdated them. A member that joined with an open ticket survives the ticket's revocation
-//! once an issuer has renewed its certificate. A ticket's [withdrawal](RevokeTarget::withdrawal) keeps all members.
+//! once an issuer has renewed its certificate. A ticket's [withdrawal](RevocationSubject::withdrawal) keeps all members.
 //!
 //! Revoking a cache removes it for good. Normally its owner deletes it, but a revoked owner cannot, and still knows the
 //! cache's signing keys. This gives the cluster key no new power: it could already revoke all writers, and no path
@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use super::VERSION;
-use super::certificate::{CertIssuer, Certificate, DelegationPurpose};
+use super::certificate::{CertIssuer, Certificate, DelegatedKeyUsage};
 use super::genesis::ClusterGenesis;
 use super::time::UnixTime;
 use crate::ids::{CacheId, ClusterId, NodeId};
@@ -33,7 +33,7 @@ pub struct Revocation {
     /// The cluster.
     pub cluster: ClusterId,
     /// The revoked node, ticket or cache.
-    pub subject: RevokeTarget,
+    pub subject: RevocationSubject,
     /// For a node, the *cut* of its replicated log: the number of its last batch of records to count. `None` keeps all.
     pub upto_seq: Option<u64>,
     /// The time of revocation. Entries that a revoked keeper adds to its journal from then on are ignored.
@@ -42,7 +42,7 @@ pub struct Revocation {
 
 impl Revocation {
     /// A revocation of `subject` that leaves its log as it is.
-    pub fn new(cluster: ClusterId, subject: RevokeTarget, at: UnixTime) -> Self {
+    pub fn new(cluster: ClusterId, subject: RevocationSubject, at: UnixTime) -> Self {
         Self {
             version: VERSION,
             cluster,
@@ -55,7 +55,7 @@ impl Revocation {
 
 /// The target of a revocation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub enum RevokeTarget {
+pub enum RevocationSubject {
     /// A node, as member and as issuer.
     Node(NodeId),
     /// A ticket, by the public half of its key.
@@ -64,7 +64,7 @@ pub enum RevokeTarget {
     Cache(CacheId),
 }
 
-impl RevokeTarget {
+impl RevocationSubject {
     /// The subject that withdraws a ticket: it admits no more nodes, while those that have joined stay.
     ///
     /// It poses as another ticket, whose key nobody has. Older releases thus store and forward it, and do nothing else.
@@ -102,7 +102,7 @@ impl Signed<Revocation> {
 /// and inserting one set into another gives their union.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RevocationSet {
-    by_subject: BTreeMap<RevokeTarget, Signed<Revocation>>,
+    by_subject: BTreeMap<RevocationSubject, Signed<Revocation>>,
 }
 
 impl RevocationSet {
@@ -117,7 +117,7 @@ impl RevocationSet {
     ) -> Result<bool, RevocationError> {
         let subject = revocation.check(genesis)?.subject;
         let is_as_strict = |known| strictness(known) <= strictness(&revocation);
-        if matches!(subject, RevokeTarget::Cache(_))
+        if matches!(subject, RevocationSubject::Cache(_))
             || self.signed(subject).is_some_and(is_as_strict)
         {
             return Ok(false);
@@ -131,31 +131,31 @@ impl RevocationSet {
     }
 
     /// The revocation of `subject`, if any.
-    pub fn get(&self, subject: RevokeTarget) -> Option<&Revocation> {
+    pub fn get(&self, subject: RevocationSubject) -> Option<&Revocation> {
         self.signed(subject).map(Signed::value)
     }
 
     /// Whether the ticket with this key admits no more nodes.
     pub fn is_withdrawn(&self, ticket: NodeId) -> bool {
-        self.signed(RevokeTarget::Invite(ticket)).is_some()
-            || self.signed(RevokeTarget::withdrawal(ticket)).is_some()
+        self.signed(RevocationSubject::Invite(ticket)).is_some()
+            || self.signed(RevocationSubject::withdrawal(ticket)).is_some()
     }
 
     /// The revocation of `subject` with its signature.
-    pub fn signed(&self, subject: RevokeTarget) -> Option<&Signed<Revocation>> {
+    pub fn signed(&self, subject: RevocationSubject) -> Option<&Signed<Revocation>> {
         self.by_subject.get(&subject)
     }
 
     /// The revocation that `certificate` falls under: that of its node, or of the open ticket or issuer that signed it.
     pub fn for_certificate(&self, certificate: &Certificate) -> Option<&Signed<Revocation>> {
-        let own = self.signed(RevokeTarget::Node(certificate.node));
+        let own = self.signed(RevocationSubject::Node(certificate.node));
         own.or_else(|| match &certificate.issuer {
             CertIssuer::Cluster => None,
             CertIssuer::Delegate(delegation) => {
                 let delegation = delegation.value();
                 self.signed(match delegation.usage {
-                    DelegationPurpose::Invite => RevokeTarget::Invite(delegation.key),
-                    DelegationPurpose::Issuer => RevokeTarget::Node(delegation.key),
+                    DelegatedKeyUsage::Invite => RevocationSubject::Invite(delegation.key),
+                    DelegatedKeyUsage::Issuer => RevocationSubject::Node(delegation.key),
                 })
             }
         })

@@ -20,7 +20,7 @@ use thiserror::Error;
 
 use super::address::NodeAddress;
 use super::certificate::{
-    CertIssuer, Certificate, CertificateSubject, Delegation, DelegationPurpose, SerialNumber,
+    CertIssuer, Certificate, CertificateSubject, DelegatedKeyUsage, Delegation, SerialNumber,
 };
 use super::genesis::ClusterGenesis;
 use super::invite::{InviteKey, InviteTerms};
@@ -67,7 +67,7 @@ impl Ticket {
         if let TicketKind::Open(delegation) = &kind {
             let verified = delegation.verify_chain(&genesis);
             let delegation = verified.map_err(|_| TicketError::Forged)?;
-            if delegation.key != key.id() || delegation.usage != DelegationPurpose::Invite {
+            if delegation.key != key.id() || delegation.usage != DelegatedKeyUsage::Invite {
                 return Err(TicketError::Forged);
             }
         }

@@ -17,7 +17,7 @@ use crate::member_list::MemberList;
 use crate::multiaddr::join;
 use crate::network::mdns::interface::MdnsInterface;
 use crate::network::mdns::neighbours::NeighbourTable;
-use crate::network::mdns::packet::DiscoveredAddress;
+use crate::network::mdns::packet::AddressSighting;
 use crate::network::mdns::responder::MdnsResponder;
 use crate::network::mdns::schedule::RESPONSE_INTERVAL_MIN;
 
@@ -31,8 +31,8 @@ mod schedule; // Decides when to query and to respond.
 pub(crate) struct MdnsDiscovery {
     me: NodeId,
     responders: BTreeMap<MdnsInterface, AbortOnDropHandle<()>>,
-    sender: mpsc::Sender<DiscoveredAddress>,
-    sightings: mpsc::Receiver<DiscoveredAddress>,
+    sender: mpsc::Sender<AddressSighting>,
+    sightings: mpsc::Receiver<AddressSighting>,
     neighbours: NeighbourTable,
     refresh_at: Instant,
     response_interval: Duration,

@@ -27,7 +27,7 @@ use crate::network::error::NetworkStartError;
 use crate::network::swarm::listening::listen;
 use crate::network::swarm::state::PersistentNetworkState;
 use crate::network::swarm::{SwarmExit, SwarmTask};
-use crate::transport::circuits::RelayTransport;
+use crate::transport::circuits::CircuitTransport;
 use crate::transport::gate::AdmissionGate;
 use crate::transport::tcp::{HolePunchPort, TcpTransport};
 use crate::transport::upgrade::{STREAMS_MAX, build_transport};
@@ -175,7 +175,7 @@ impl SwarmSupervisor {
         let (circuits, client) = relays.then(|| relay::client::new(local_peer)).unzip();
         let gate = Arc::clone(&self.gate);
         let links = self.state.links.clone();
-        let circuits = circuits.map(RelayTransport::new);
+        let circuits = circuits.map(CircuitTransport::new);
         let tcp = self.new_tcp_transport();
         let transport = build_transport(&self.identity, gate, links, tcp, circuits, STREAMS_MAX)
             .map_err(|error| NetworkStartError::Identity(error.into()))?;

@@ -20,7 +20,7 @@ use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, interval, sleep_until};
 
 use crate::bulk;
-use crate::dialer::{AddressSource, DialTarget};
+use crate::dialer::{AddressOrigin, DialTarget};
 use crate::ids::NodeId;
 use crate::multiaddr::is_on_network;
 use crate::multiaddr::{is_circuit, without_peer_id};
@@ -163,7 +163,7 @@ impl<'a> SwarmTask<'a> {
                 }
                 Some((attempt, addresses)) = self.lookups.next() => self.dial(attempt, addresses),
                 address = self.mdns.next(&self.listen_addresses), if self.state.options.mdns => {
-                    self.state.dialer.add(Instant::now(), &address, AddressSource::Discovered);
+                    self.state.dialer.add(Instant::now(), &address, AddressOrigin::Discovered);
                     self.dial_due();
                 }
                 () = self.state.to_node.flush() => {}

@@ -8,7 +8,7 @@ use attic_store::delta::BaseRegion;
 use bytes::Bytes;
 
 use crate::ids::NodeId;
-use crate::wire::{ChunkedNarId, DeltaBaseId, Frame, NarLayout, SectionAvailability};
+use crate::wire::{ChunkedNarId, DeltaBaseName, Frame, HeldSections, NarLayout};
 
 /// Identifies one lookup or read, and is never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -20,7 +20,7 @@ pub struct LocalCopy {
     /// The object's chunk layout.
     pub layout: Arc<NarLayout>,
     /// The stored sections. If there are none, send [`ProviderEvent::Absent`] instead.
-    pub have: SectionAvailability,
+    pub have: HeldSections,
     /// The encoded manifest.
     pub manifest: Bytes,
     /// Whether its chunks are read over the network, from a bucket. Such reads take long, and may hang.
@@ -33,7 +33,7 @@ pub struct DeltaOffer {
     /// The peer. Nobody has checked yet that it may read the base.
     pub peer: NodeId,
     /// The older NAR against which the delta is made.
-    pub base: DeltaBaseId,
+    pub base: DeltaBaseName,
     /// The chunk's region of the base.
     pub region: BaseRegion,
 }

@@ -11,8 +11,8 @@ use attic_store::delta::BaseRegion;
 use bytes::Bytes;
 
 use crate::wire::{
-    CREDIT_WINDOW, ChunkRange, ChunkedNarId, DeltaBaseId, Frame, MANIFEST_PART_LEN_MAX, NarLayout,
-    RequestNumber, RequestPriority,
+    CREDIT_WINDOW, ChunkRange, ChunkedNarId, DeltaBaseName, Frame, MANIFEST_PART_LEN_MAX,
+    NarLayout, RequestNumber, RequestPriority,
 };
 
 #[derive(Debug)]
@@ -59,7 +59,7 @@ pub(super) struct PendingResponse {
     /// Chunks to read, in order.
     pub(super) ranges: VecDeque<ChunkRange>,
     /// An older NAR, and a byte range of it for each of the next chunks. A chunk may be sent as a delta against that.
-    pub(super) base: Option<(DeltaBaseId, VecDeque<BaseRegion>)>,
+    pub(super) base: Option<(DeltaBaseName, VecDeque<BaseRegion>)>,
     /// The number of chunks that are being read.
     pub(super) reading: usize,
 }
@@ -71,7 +71,7 @@ pub(super) enum ResponsePart {
         req: RequestNumber,
         object: ChunkedNarId,
         chunk: u32,
-        base: Option<(DeltaBaseId, BaseRegion)>,
+        base: Option<(DeltaBaseName, BaseRegion)>,
         is_remote: bool,
     },
 }
@@ -218,7 +218,7 @@ impl PendingResponse {
         Some((response_part, len))
     }
 
-    fn next_region(&mut self) -> Option<(DeltaBaseId, BaseRegion)> {
+    fn next_region(&mut self) -> Option<(DeltaBaseName, BaseRegion)> {
         let (name, regions) = self.base.as_mut()?;
         Some((*name, regions.pop_front()?))
     }

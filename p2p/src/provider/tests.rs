@@ -8,8 +8,8 @@ use attic_store::delta::BaseRegion;
 use super::requester::{PART_LEN, READING_REMOTE_MAX};
 use super::*;
 use crate::ids::ManifestId;
-use crate::wire::DeltaBaseId;
-use crate::wire::{CREDIT_WINDOW, NarLayout, OTHERS_MAX, SectionAvailability, SectionSet};
+use crate::wire::DeltaBaseName;
+use crate::wire::{CREDIT_WINDOW, HeldSections, NarLayout, OTHERS_MAX, SectionSet};
 
 const CHUNK_LEN: u32 = 100_000;
 const BUSY: Frame = Frame::Busy {
@@ -34,7 +34,7 @@ fn query(req: u32) -> Frame {
     Frame::HaveQuery { req, object }
 }
 
-fn have(req: u32, have: SectionAvailability) -> Frame {
+fn have(req: u32, have: HeldSections) -> Frame {
     Frame::Have { req, have }
 }
 
@@ -77,9 +77,7 @@ impl ProviderWithStore {
                         let copy = LocalCopy {
                             is_remote: false,
                             layout: self.layout.clone(),
-                            have: SectionAvailability::Partial(SectionSet::empty(
-                                self.layout.sections(),
-                            )),
+                            have: HeldSections::Partial(SectionSet::empty(self.layout.sections())),
                             manifest: Bytes::from(vec![7; 600_000]),
                         };
                         events.push_back(ProviderEvent::Found { task, copy });
@@ -188,7 +186,7 @@ fn reads_from_a_bucket_run_ahead_and_delay_no_read_from_the_disk() {
     };
     let copy = LocalCopy {
         layout: Arc::clone(&served.layout),
-        have: SectionAvailability::Complete,
+        have: HeldSections::Complete,
         manifest: Bytes::new(),
         is_remote: true,
     };
@@ -311,7 +309,7 @@ fn gains_before_the_reply_follow_it() {
     let req = 9;
     let sections = vec![4];
     let expected = [
-        have(req, SectionAvailability::Nothing),
+        have(req, HeldSections::Nothing),
         Frame::HaveDelta { req, sections },
     ];
     assert_eq!(sent(manual.feed(ProviderEvent::Absent { task })), expected);
@@ -362,7 +360,7 @@ impl HandDrivenProvider {
     }
 
     /// Completes a lookup and returns the sent frames.
-    fn find(&mut self, task: ProviderTaskId, have: SectionAvailability) -> Vec<Frame> {
+    fn find(&mut self, task: ProviderTaskId, have: HeldSections) -> Vec<Frame> {
         let copy = LocalCopy {
             is_remote: false,
             layout: Arc::new(NarLayout::new(vec![CHUNK_LEN; 3]).unwrap()),
@@ -384,22 +382,22 @@ fn sent(actions: Vec<ProviderAction>) -> Vec<Frame> {
 #[test]
 fn query_response_lists_other_fetchers() {
     let mut manual = HandDrivenProvider::default();
-    let have = || have(1, SectionAvailability::Complete);
+    let have = || have(1, HeldSections::Complete);
     let others = |nodes: &[u8]| Frame::Others {
         req: 1,
         nodes: nodes.iter().copied().map(node).collect(),
     };
     let first = manual.request(5, 1);
     let second = manual.request(2, 1);
-    assert_eq!(manual.find(second, SectionAvailability::Complete), [have()]);
-    let frames = manual.find(first, SectionAvailability::Complete);
+    assert_eq!(manual.find(second, HeldSections::Complete), [have()]);
+    let frames = manual.find(first, HeldSections::Complete);
     assert_eq!(frames, [have(), others(&[2])]);
     // Peers are listed once each, in ring order after the requester.
     let again = manual.request(2, 7);
-    manual.find(again, SectionAvailability::Complete);
+    manual.find(again, HeldSections::Complete);
     let third = manual.request(3, 1);
     assert_eq!(
-        manual.find(third, SectionAvailability::Complete),
+        manual.find(third, HeldSections::Complete),
         [have(), others(&[5, 2])]
     );
     // Peers that finished or left are no longer listed.
@@ -409,7 +407,7 @@ fn query_response_lists_other_fetchers() {
     manual.feed(ProviderEvent::PeerGone { peer: node(3) });
     let fourth = manual.request(4, 1);
     assert_eq!(
-        manual.find(fourth, SectionAvailability::Complete),
+        manual.find(fourth, HeldSections::Complete),
         [have(), others(&[2])]
     );
 }
@@ -419,10 +417,10 @@ fn fetcher_list_fits_one_frame() {
     let mut manual = HandDrivenProvider::default();
     for peer in 0..=OTHERS_MAX as u8 {
         let task = manual.request(peer, 1);
-        manual.find(task, SectionAvailability::Complete);
+        manual.find(task, HeldSections::Complete);
     }
     let task = manual.request(200, 1);
-    let frames = manual.find(task, SectionAvailability::Complete);
+    let frames = manual.find(task, HeldSections::Complete);
     let [_, Frame::Others { nodes, .. }] = &frames[..] else {
         panic!("{frames:?}");
     };
@@ -438,20 +436,20 @@ fn forbidden_peer_gets_no_updates_and_is_not_listed() {
     assert_eq!(frames, [Frame::NotFound { req: 9, chunk }]);
     assert!(manual.feed(gained(1)).is_empty());
     let task = manual.request(2, 1);
-    assert_eq!(manual.find(task, SectionAvailability::Complete).len(), 1);
+    assert_eq!(manual.find(task, HeldSections::Complete).len(), 1);
 }
 
 #[test]
 fn watchers_are_notified_when_a_fetch_starts() {
     let mut manual = HandDrivenProvider::default();
     let task = manual.request(1, 9);
-    let nothing = have(9, SectionAvailability::Nothing);
+    let nothing = have(9, HeldSections::Nothing);
     assert_eq!(sent(manual.feed(ProviderEvent::Absent { task })), [nothing]);
     let begun = || ProviderEvent::FetchStarted { object: object() };
     let [ProviderAction::LookUp { task, .. }] = manual.feed(begun())[..] else {
         panic!("it is looked up again");
     };
-    let partial = SectionAvailability::Partial(SectionSet::empty(1));
+    let partial = HeldSections::Partial(SectionSet::empty(1));
     let frames = manual.find(task, partial.clone());
     let have = have(9, partial.clone());
     assert_eq!(frames, std::slice::from_ref(&have));
@@ -468,7 +466,7 @@ fn watchers_are_notified_when_a_fetch_starts() {
 
 /// A request for the first chunks, in which the deltas have the lengths of `regions`.
 fn get_with_base(count: u32, regions: impl Iterator<Item = u32>) -> Frame {
-    let name = DeltaBaseId {
+    let name = DeltaBaseName {
         path: attic_store::StorePathHash::from_bytes([3; 20]),
         nar: NarHash::from_bytes([4; 32]),
     };

@@ -10,7 +10,7 @@ use super::requester::SectionSubscription;
 use super::{PendingLookup, ProviderScheduler, RequestedContent, WATCHES_MAX};
 use crate::fetch::INTENT_LIFETIME;
 use crate::ids::NodeId;
-use crate::wire::{ChunkedNarId, DELTA_MAX, Frame, OTHERS_MAX, RequestNumber, SectionAvailability};
+use crate::wire::{ChunkedNarId, DELTA_MAX, Frame, HeldSections, OTHERS_MAX, RequestNumber};
 
 impl ProviderScheduler {
     /// Starts or repeats the watch with the request number `req`. An *object* is a NAR with a particular chunking.
@@ -53,7 +53,7 @@ impl ProviderScheduler {
         &mut self,
         peer: NodeId,
         req: RequestNumber,
-        have: SectionAvailability,
+        have: HeldSections,
     ) {
         let Some(watch) = self.requester(peer).watches.get_mut(&req) else {
             return;

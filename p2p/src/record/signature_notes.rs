@@ -8,7 +8,7 @@ use crate::record::path::WireSignature;
 /// New signatures for paths of a cache. A note publishes no path: it applies only to a live path record for which its
 /// signatures are valid.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct AddedSignatures {
+pub struct SignatureNotes {
     /// The cache.
     pub cache: CacheId,
     /// The names of keys that have expired. No path of the cache is served with their signatures.
@@ -32,7 +32,7 @@ type WireAddedSignatures<'a> = (
     Vec<(StorePathHash, Vec<WireSignature<'a>>)>,
 );
 
-impl AddedSignatures {
+impl SignatureNotes {
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut paths = Vec::new();
         for note in &self.paths {

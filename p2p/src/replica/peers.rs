@@ -55,7 +55,7 @@ pub(super) struct SyncSession {
     pub(super) id: u64,
     pub(super) sent_at: UnixMillis,
     pub(super) step: SyncStep,
-    pub(super) targets: Vec<LogToFetch>,
+    pub(super) targets: Vec<FetchTarget>,
     /// The logs for which [`SyncStep::Awaited`] was tried, so that each is tried only once.
     pub(super) awaited: BTreeSet<NodeId>,
     pub(super) has_received: bool,
@@ -107,16 +107,16 @@ pub(super) enum SyncStep {
 
 /// A log to fetch: the peer has segments of it that this node is missing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct LogToFetch {
+pub(super) struct FetchTarget {
     pub(super) node: NodeId,
     /// The number of the peer's last segment.
     pub(super) to: u64,
-    pub(super) kind: LogFetchMode,
+    pub(super) kind: FetchKind,
 }
 
-/// Which segments of a [`LogToFetch`] to fetch.
+/// Which segments of a [`FetchTarget`] to fetch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum LogFetchMode {
+pub(super) enum FetchKind {
     /// The ones that follow this node's last.
     Next,
     /// The peer no longer has the next segment, since a checkpoint has replaced the start of the log.

@@ -25,22 +25,22 @@ use crate::log::LogStore;
 use crate::reconcile::{AbbreviatedTip, SegmentRange, SyncRequest};
 use crate::replica::Replica;
 use crate::replica::pace::TARGET_TIME;
-use crate::replica::peers::{LogFetchMode, LogStartBounds, LogToFetch, SyncSession, SyncStep};
+use crate::replica::peers::{FetchKind, FetchTarget, LogStartBounds, SyncSession, SyncStep};
 use crate::segment::{Segment, SegmentKind};
 use crate::time::UnixMillis;
 
 impl<L: LogStore> Replica<L> {
     /// Decides what to fetch of a log, given the peer's last segment. If that conflicts with ours, it proves a fork.
-    pub(super) fn fetch_target_for(&self, theirs: &AbbreviatedTip) -> Option<LogToFetch> {
+    pub(super) fn fetch_target_for(&self, theirs: &AbbreviatedTip) -> Option<FetchTarget> {
         let mine = AbbreviatedTip::from(&self.directory.tip(theirs.node));
         let kind = if theirs.seq > mine.seq {
-            LogFetchMode::Next
+            FetchKind::Next
         } else if theirs.seq == mine.seq && theirs.id != mine.id {
-            LogFetchMode::ForkProof
+            FetchKind::ForkProof
         } else {
             return None;
         };
-        Some(LogToFetch {
+        Some(FetchTarget {
             node: theirs.node,
             to: theirs.seq,
             kind,
@@ -88,13 +88,13 @@ impl<L: LogStore> Replica<L> {
         });
     }
 
-    fn is_still_needed(&self, now: UnixMillis, target: &LogToFetch) -> bool {
+    fn is_still_needed(&self, now: UnixMillis, target: &FetchTarget) -> bool {
         // A log that has exceeded the size limit is left alone for a while.
         let refused_until = self.too_long.get(&target.node);
         refused_until.is_none_or(|until| now >= *until)
             && !self.directory.has_forked(target.node)
             && !self.directory.is_forgotten(target.node)
-            && (target.kind == LogFetchMode::ForkProof || self.missing(target) > 0)
+            && (target.kind == FetchKind::ForkProof || self.missing(target) > 0)
     }
 
     /// A log that the blocked targets wait for, and that no session is fetching. If it is forgotten, the peer instead
@@ -127,18 +127,18 @@ impl<L: LogStore> Replica<L> {
     }
 
     /// The request for the first of `targets`, and for further ones if they can share it.
-    fn request_for(&self, targets: &[LogToFetch], window: u64) -> (SyncStep, Vec<SegmentRange>) {
-        let LogToFetch { node, to, kind } = targets[0];
+    fn request_for(&self, targets: &[FetchTarget], window: u64) -> (SyncStep, Vec<SegmentRange>) {
+        let FetchTarget { node, to, kind } = targets[0];
         let ranges = match kind {
-            LogFetchMode::Next => self.next_ranges(targets, window),
-            LogFetchMode::ForkProof => vec![SegmentRange::single(node, to)],
-            LogFetchMode::Compacted(LogStartBounds { after, until }) if until - after > window => {
+            FetchKind::Next => self.next_ranges(targets, window),
+            FetchKind::ForkProof => vec![SegmentRange::single(node, to)],
+            FetchKind::Compacted(LogStartBounds { after, until }) if until - after > window => {
                 let seq = after + (until - after) / 2;
                 let range = SegmentRange::single(node, seq);
                 return (SyncStep::Probe { seq }, vec![range]);
             }
             // The peer has nothing up to `after`, so this long range yields at most a window of segments.
-            LogFetchMode::Compacted(LogStartBounds { after, .. }) => vec![SegmentRange {
+            FetchKind::Compacted(LogStartBounds { after, .. }) => vec![SegmentRange {
                 node,
                 from: self.directory.next_missing_seq(node),
                 to: to.min(after.saturating_add(window)),
@@ -149,11 +149,11 @@ impl<L: LogStore> Replica<L> {
 
     /// Ranges that yield up to `capacity` segments. The first target always gets one: even if it is blocked, the peer
     /// may have a checkpoint that replaces the waiting segment.
-    fn next_ranges(&self, targets: &[LogToFetch], mut capacity: u64) -> Vec<SegmentRange> {
+    fn next_ranges(&self, targets: &[FetchTarget], mut capacity: u64) -> Vec<SegmentRange> {
         let mut ranges = Vec::new();
         for target in targets {
             let node = target.node;
-            let needs_own_request = target.kind != LogFetchMode::Next || self.is_blocked(node);
+            let needs_own_request = target.kind != FetchKind::Next || self.is_blocked(node);
             if capacity == 0 || (needs_own_request && !ranges.is_empty()) {
                 break;
             }
@@ -199,18 +199,18 @@ impl<L: LogStore> Replica<L> {
             || (!was_blocked && self.is_blocked(requested.node));
         let target = &mut session.targets[0];
         match target.kind {
-            LogFetchMode::Next | LogFetchMode::Compacted(_) if has_advanced => {
-                target.kind = LogFetchMode::Next
+            FetchKind::Next | FetchKind::Compacted(_) if has_advanced => {
+                target.kind = FetchKind::Next
             }
             // The peer has later segments but none of these, so it has compacted the log.
-            LogFetchMode::Next if !was_sent && requested.to < target.to => {
-                target.kind = LogFetchMode::Compacted(LogStartBounds {
+            FetchKind::Next if !was_sent && requested.to < target.to => {
+                target.kind = FetchKind::Compacted(LogStartBounds {
                     after: requested.to,
                     until: target.to,
                 });
             }
             // Another request would bring the same response.
-            LogFetchMode::Next | LogFetchMode::Compacted(_) | LogFetchMode::ForkProof => {
+            FetchKind::Next | FetchKind::Compacted(_) | FetchKind::ForkProof => {
                 session.targets.remove(0);
             }
         }
@@ -233,7 +233,7 @@ impl<L: LogStore> Replica<L> {
         seq: u64,
         segments: &[Bytes],
     ) {
-        if let LogFetchMode::Compacted(start) = &mut session.targets[0].kind {
+        if let FetchKind::Compacted(start) = &mut session.targets[0].kind {
             match first_segment(segments).map(|segment| segment.head().kind) {
                 None => start.after = seq,
                 Some(SegmentKind::Append) => start.until = seq,
@@ -248,7 +248,7 @@ impl<L: LogStore> Replica<L> {
     }
 
     /// The number of a target's segments that this node is still missing.
-    pub(super) fn missing(&self, target: &LogToFetch) -> u64 {
+    pub(super) fn missing(&self, target: &FetchTarget) -> u64 {
         let next = self.directory.next_missing_seq(target.node);
         target.to.saturating_sub(next - 1)
     }

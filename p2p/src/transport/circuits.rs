@@ -11,13 +11,13 @@ use libp2p::Multiaddr;
 use libp2p::core::transport::{DialOpts, ListenerId, Transport, TransportError, TransportEvent};
 use libp2p::relay::client;
 
-pub(crate) struct RelayTransport {
+pub(crate) struct CircuitTransport {
     client: client::Transport,
     /// The address that each listener was started with, which names its relay.
     listeners: HashMap<ListenerId, Multiaddr>,
 }
 
-impl RelayTransport {
+impl CircuitTransport {
     pub(crate) fn new(client: client::Transport) -> Self {
         Self {
             client,
@@ -26,7 +26,7 @@ impl RelayTransport {
     }
 }
 
-impl Transport for RelayTransport {
+impl Transport for CircuitTransport {
     type Output = client::Connection;
     type Error = client::transport::Error;
     type ListenerUpgrade = <client::Transport as Transport>::ListenerUpgrade;

@@ -36,7 +36,7 @@ use tokio::time::timeout;
 use crate::identity::Identity;
 use crate::ids::NodeId;
 use crate::link::LinkTable;
-use crate::transport::circuits::RelayTransport;
+use crate::transport::circuits::CircuitTransport;
 use crate::transport::gate::{AdmissionGate, GATE_MESSAGE_LEN_MAX, RefusalReason};
 use crate::transport::meter::PeerTrafficReporter;
 use crate::transport::muxer::YamuxUpgrade;
@@ -79,7 +79,7 @@ pub(crate) fn build_transport(
     gate: Arc<dyn AdmissionGate>,
     links: LinkTable,
     tcp: TcpTransport,
-    circuits: Option<RelayTransport>,
+    circuits: Option<CircuitTransport>,
     streams_max: usize,
 ) -> Result<Boxed<(PeerId, StreamMuxerBox)>, noise::Error> {
     let secured = GatedNoise {

@@ -4,7 +4,7 @@ use bytes::{Buf, BytesMut};
 
 use crate::ids::CacheId;
 use crate::wire::frame::{Frame, FrameDecodeError, HEADER_LEN, kind};
-use crate::wire::payload::{RequestCacheAndBase, len_max, read_base, read_frame};
+use crate::wire::payload::{RequestPreamble, len_max, read_base, read_frame};
 
 /// Reads frames from a stream that arrives in arbitrary fragments.
 ///
@@ -17,7 +17,7 @@ pub struct WireDecoder {
     skip: usize,
     /// The next request's cache, and the older NAR (*base*) against which its chunks may be sent as differences. They
     /// arrive in frames of their own before the request, so that older versions skip them.
-    prefixes: RequestCacheAndBase,
+    prefixes: RequestPreamble,
     failure: Option<FrameDecodeError>,
 }
 

@@ -9,7 +9,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 use crate::ids::CacheId;
 use crate::wire::frame::{
     BASE_NAME_LEN, CACHE_LEN, ChunkedNarId, DeltaBaseOffer, FLAG_LAST, Frame, FrameHeader,
-    HEADER_LEN, REGION_LEN, SectionAvailability, kind,
+    HEADER_LEN, HeldSections, REGION_LEN, kind,
 };
 
 /// A frame as it is sent: first `head`, then `body`, which is shared and not copied.
@@ -216,11 +216,11 @@ fn put_object(out: &mut BytesMut, object: &ChunkedNarId) {
 }
 
 /// Writes a state byte and a `u32`. Only a partial NAR has a number of sections (runs of chunks) and a bitmap there.
-fn put_have(out: &mut BytesMut, have: &SectionAvailability) {
+fn put_have(out: &mut BytesMut, have: &HeldSections) {
     match have {
-        SectionAvailability::Nothing => out.put_slice(&[0, 0, 0, 0, 0]),
-        SectionAvailability::Complete => out.put_slice(&[1, 0, 0, 0, 0]),
-        SectionAvailability::Partial(sections) => {
+        HeldSections::Nothing => out.put_slice(&[0, 0, 0, 0, 0]),
+        HeldSections::Complete => out.put_slice(&[1, 0, 0, 0, 0]),
+        HeldSections::Partial(sections) => {
             out.put_u8(2);
             out.put_u32(sections.len());
             out.put_slice(&sections.to_bytes());

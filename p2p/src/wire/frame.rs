@@ -49,7 +49,7 @@ pub struct ChunkedNarId {
 
 /// Identifies a *base*: an older NAR of the request's cache, against which a chunk is sent as a difference (*delta*).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct DeltaBaseId {
+pub struct DeltaBaseName {
     /// Its store path.
     pub path: StorePathHash,
     /// Its NAR.
@@ -60,7 +60,7 @@ pub struct DeltaBaseId {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeltaBaseOffer {
     /// The base.
-    pub name: DeltaBaseId,
+    pub name: DeltaBaseName,
     /// A region of the base for each of the request's first chunks: 1 to [`REGIONS_MAX`].
     pub regions: Vec<BaseRegion>,
 }
@@ -80,7 +80,7 @@ pub struct StreamHello {
 
 /// Which sections of an object a node has.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum SectionAvailability {
+pub enum HeldSections {
     /// No sections, and the node is not fetching.
     Nothing,
     /// All sections.
@@ -138,7 +138,7 @@ pub enum Frame {
     Have {
         req: RequestNumber,
         /// The stored sections.
-        have: SectionAvailability,
+        have: HeldSections,
     },
     /// Announces the sections that were stored since the last announcement. It is unrelated to `Frame::Delta`.
     HaveDelta {

@@ -13,17 +13,17 @@ use bytes::{Buf, Bytes};
 use crate::ids::{CacheId, ClusterId, ManifestId, NodeId};
 use crate::wire::SectionSet;
 use crate::wire::frame::{
-    BASE_NAME_LEN, CACHE_LEN, ChunkRange, ChunkedNarId, DELTA_MAX, DeltaBaseId, DeltaBaseOffer,
-    FLAG_LAST, Frame, FrameHeader, GET_HEAD_LEN, HAVE_HEAD_LEN, HELLO_LEN, MANIFEST_LEN_MAX,
-    MANIFEST_PART_LEN_MAX, NODE_LEN, OBJECT_LEN, OBJECTS_MAX, OTHERS_MAX, RANGE_LEN, RANGES_MAX,
-    REGION_LEN, REGIONS_MAX, RequestErrorCode, RequestPriority, SectionAvailability, StreamHello,
+    BASE_NAME_LEN, CACHE_LEN, ChunkRange, ChunkedNarId, DELTA_MAX, DeltaBaseName, DeltaBaseOffer,
+    FLAG_LAST, Frame, FrameHeader, GET_HEAD_LEN, HAVE_HEAD_LEN, HELLO_LEN, HeldSections,
+    MANIFEST_LEN_MAX, MANIFEST_PART_LEN_MAX, NODE_LEN, OBJECT_LEN, OBJECTS_MAX, OTHERS_MAX,
+    RANGE_LEN, RANGES_MAX, REGION_LEN, REGIONS_MAX, RequestErrorCode, RequestPriority, StreamHello,
     kind,
 };
 use crate::wire::sections::bitmap_len;
 
 /// A request's cache and its *base* (an older NAR to make deltas against), which arrive in separate frames before it.
 #[derive(Debug, Default)]
-pub(super) struct RequestCacheAndBase {
+pub(super) struct RequestPreamble {
     pub(super) cache: Option<CacheId>,
     pub(super) base: Option<DeltaBaseOffer>,
 }
@@ -52,7 +52,7 @@ pub(super) fn len_max(kind: u8) -> Option<usize> {
 /// Decodes a frame of a known type. `None` unless the payload fits exactly.
 pub(super) fn read_frame(
     header: FrameHeader,
-    preamble: RequestCacheAndBase,
+    preamble: RequestPreamble,
     payload: &mut Bytes,
 ) -> Option<Frame> {
     let (kind, flags, req) = header;
@@ -141,7 +141,7 @@ pub(super) fn read_frame(
 }
 
 pub(super) fn read_base(payload: &mut Bytes) -> Option<DeltaBaseOffer> {
-    let name = DeltaBaseId {
+    let name = DeltaBaseName {
         path: StorePathHash::from_bytes(read_array(payload)?),
         nar: NarHash::from_bytes(read_array(payload)?),
     };
@@ -170,15 +170,15 @@ fn read_manifest(req: u32, payload: &mut Bytes) -> Option<Frame> {
 }
 
 /// Reads which sections (runs of chunks) a peer has: a state byte, their total number, and a bitmap if only some.
-fn read_have(payload: &mut Bytes) -> Option<SectionAvailability> {
+fn read_have(payload: &mut Bytes) -> Option<HeldSections> {
     let state = payload.try_get_u8().ok()?;
     let len = payload.try_get_u32().ok()?;
     match (state, len) {
-        (0, 0) => Some(SectionAvailability::Nothing),
-        (1, 0) => Some(SectionAvailability::Complete),
+        (0, 0) => Some(HeldSections::Nothing),
+        (1, 0) => Some(HeldSections::Complete),
         (2, _) if len as usize <= CHUNKS_MAX => {
             let bitmap = payload.split_to(payload.len());
-            SectionSet::from_bytes(len, &bitmap).map(SectionAvailability::Partial)
+            SectionSet::from_bytes(len, &bitmap).map(HeldSections::Partial)
         }
         (_, _) => None,
     }

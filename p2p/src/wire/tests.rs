@@ -23,17 +23,17 @@ fn millis() -> impl Strategy<Value = Duration> {
     any::<u32>().prop_map(|millis| Duration::from_millis(millis.into()))
 }
 
-fn have() -> impl Strategy<Value = SectionAvailability> {
+fn have() -> impl Strategy<Value = HeldSections> {
     let partial = prop::collection::vec(any::<bool>(), 0..300).prop_map(|members| {
         let mut set = SectionSet::empty(members.len() as u32);
         for (section, _) in (0u32..).zip(members).filter(|(_, member)| *member) {
             set.insert(section);
         }
-        SectionAvailability::Partial(set)
+        HeldSections::Partial(set)
     });
     prop_oneof![
-        Just(SectionAvailability::Nothing),
-        Just(SectionAvailability::Complete),
+        Just(HeldSections::Nothing),
+        Just(HeldSections::Complete),
         partial
     ]
 }
@@ -63,7 +63,7 @@ fn short_frame() -> impl Strategy<Value = Frame> {
 }
 
 fn base_with(regions: Vec<BaseRegion>) -> DeltaBaseOffer {
-    let name = DeltaBaseId {
+    let name = DeltaBaseName {
         path: attic_store::StorePathHash::from_bytes([3; 20]),
         nar: NarHash::from_bytes([4; 32]),
     };

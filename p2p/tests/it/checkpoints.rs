@@ -6,7 +6,7 @@ use attic_p2p::directory::Directory;
 use attic_p2p::log::MemoryLog;
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::{
-    AddedPathSignatures, AddedSignatures, MemberPresence, PromiseRecord, Record, RemovalReason,
+    AddedPathSignatures, MemberPresence, PromiseRecord, Record, RemovalReason, SignatureNotes,
     TombstoneRecord, VersionTag,
 };
 use attic_p2p::segment::Segment;
@@ -42,7 +42,7 @@ fn a_checkpoint_keeps_a_signature_that_only_a_note_has() {
         let signed = author.cluster.path(7);
         let signatures = signed.info.signatures.clone();
         author.append(Record::Path(author.cluster.unsigned_path(7)));
-        author.append(Record::Notes(AddedSignatures {
+        author.append(Record::Notes(SignatureNotes {
             cache,
             ended_keys: Vec::new(),
             paths: vec![AddedPathSignatures { hash, signatures }],

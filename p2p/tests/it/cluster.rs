@@ -9,7 +9,7 @@ use attic_p2p::log::MemoryLog;
 use attic_p2p::membership::Role;
 use attic_p2p::membership::certificate::{CertIssuer, Certificate, CertificateSubject};
 use attic_p2p::membership::genesis::{ClusterGenesis, ClusterKey};
-use attic_p2p::membership::revocation::{Revocation, RevokeTarget};
+use attic_p2p::membership::revocation::{Revocation, RevocationSubject};
 use attic_p2p::membership::scopes::Scopes;
 use attic_p2p::membership::sealing::OpeningKey;
 use attic_p2p::membership::time::UnixTime;
@@ -76,14 +76,14 @@ impl ClusterFixture {
     pub(crate) fn revocation(&self, node: NodeId, upto_seq: u64) -> Record {
         let cluster = self.genesis.cluster_id();
         let at = UnixTime(1_800_000_000);
-        let mut revocation = Revocation::new(cluster, RevokeTarget::Node(node), at);
+        let mut revocation = Revocation::new(cluster, RevocationSubject::Node(node), at);
         revocation.upto_seq = Some(upto_seq);
         Record::Revoke(Signed::new(revocation, &self.key))
     }
 
     pub(crate) fn end_of_cache(&self, key: &ClusterKey) -> Record {
         let cluster = self.genesis.cluster_id();
-        let subject = RevokeTarget::Cache(self.cache());
+        let subject = RevocationSubject::Cache(self.cache());
         let revocation = Revocation::new(cluster, subject, UnixTime(1_800_000_000));
         Record::Revoke(Signed::new(revocation, key))
     }

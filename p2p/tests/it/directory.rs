@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use attic_p2p::collector::RecordLiveness;
 use attic_p2p::directory::{
-    Directory, DirectoryEvent, LiveRecord, RenewalOfRemovedPush, SegmentRejection, fallback_names,
+    Directory, DirectoryChange, LiveRecord, RenewalOfRemovedPush, SegmentRejection, fallback_names,
 };
 use attic_p2p::ids::{NodeId, RecordId};
 use attic_p2p::log::{LogStore, MemoryLog};
@@ -16,7 +16,7 @@ use attic_p2p::membership::genesis::ClusterKey;
 use attic_p2p::membership::scopes::Scopes;
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::{
-    DepartureRecord, PathReads, PathRecord, PathTag, Pin, Record, RemovalReason, RevokedToken,
+    DepartureRecord, PathRecord, PathTag, Pin, Record, RemovalReason, RevokedToken, TouchRecord,
 };
 use attic_p2p::segment::Segment;
 use attic_store::CacheName;
@@ -41,7 +41,7 @@ struct DirectoryFixture {
 }
 
 impl DirectoryFixture {
-    fn apply(&mut self, segment: &Segment) -> Result<Vec<DirectoryEvent>, SegmentRejection> {
+    fn apply(&mut self, segment: &Segment) -> Result<Vec<DirectoryChange>, SegmentRejection> {
         let folded = self.directory.add_segment(segment, &mut self.log)?;
         for (node, seq) in folded.obsolete_before {
             self.log.forget_before(node, seq).unwrap();
@@ -72,7 +72,7 @@ impl DirectoryFixture {
         }
     }
 
-    fn append(&mut self, writer: &mut TestLogWriter, record: Record) -> Vec<DirectoryEvent> {
+    fn append(&mut self, writer: &mut TestLogWriter, record: Record) -> Vec<DirectoryChange> {
         self.apply(&writer.append(&[record])).unwrap()
     }
 
@@ -107,7 +107,7 @@ fn touch(hour: u32, numbers: &[u32]) -> Record {
     let tags = numbers.iter().map(|n| PathTag::of(&path_hash(*n)));
     let cache = CLUSTER.cache();
     let paths = tags.collect();
-    Record::Touch(PathReads { cache, hour, paths })
+    Record::Touch(TouchRecord { cache, hour, paths })
 }
 
 fn live_touches(writer: &TestLogWriter) -> Vec<Record> {
@@ -461,7 +461,7 @@ fn only_a_keeper_declares_a_record_durable() {
 
     let claim = Record::Durable(vec![first]);
     let changes = fold.append(&mut keeper, claim.clone());
-    assert_eq!(changes, [DirectoryEvent::Durable(keeper.node())]);
+    assert_eq!(changes, [DirectoryChange::Durable(keeper.node())]);
     let durable =
         |fold: &DirectoryFixture| [first, second].map(|dot| fold.directory.is_durable(dot));
     assert_eq!(durable(&fold), [true, false]);
@@ -746,7 +746,7 @@ fn node_has_left_until_its_next_certificate() {
     assert!(is_restated(&gone));
 
     let changes = gone.append(&mut goes, CLUSTER.member(1));
-    assert!(changes.contains(&DirectoryEvent::Member(node)));
+    assert!(changes.contains(&DirectoryChange::Member(node)));
     assert_eq!(gone.directory.left_at(node), None);
     assert_eq!(gone.directory.holders(tag(1)).len(), 2);
     assert!(!is_restated(&gone));

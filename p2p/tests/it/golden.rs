@@ -17,7 +17,7 @@ use attic_p2p::log::MemoryLog;
 use attic_p2p::membership::Role;
 use attic_p2p::membership::address::NodeAddress;
 use attic_p2p::membership::certificate::{
-    CertIssuer, Certificate, CertificateSubject, Delegation, DelegationPurpose,
+    CertIssuer, Certificate, CertificateSubject, DelegatedKeyUsage, Delegation,
 };
 use attic_p2p::membership::ended_jobs::EndedJobs;
 use attic_p2p::membership::genesis::{ClusterGenesis, ClusterKey};
@@ -25,7 +25,7 @@ use attic_p2p::membership::hello::{
     AdmissionRefusal, AdmittedReply, Credential, Hello, HelloReply, JoinCredential,
 };
 use attic_p2p::membership::invite::{Invite, InviteKey, InviteTable, InviteTerms};
-use attic_p2p::membership::revocation::{Revocation, RevokeTarget};
+use attic_p2p::membership::revocation::{Revocation, RevocationSubject};
 use attic_p2p::membership::rights::MemberRights;
 use attic_p2p::membership::scopes::Scopes;
 use attic_p2p::membership::sealing::{OpeningKey, RecordContext, ScopeKey, SecretContext};
@@ -36,16 +36,16 @@ use attic_p2p::reconcile::{
     AbbreviatedTip, GROUPS, SHARDS_PER_REQUEST, SegmentRange, SyncRequest, SyncResponse,
 };
 use attic_p2p::record::{
-    AddedPathSignatures, AddedSignatures, Attachment, CacheConfig, CacheGenesis, CacheRight,
-    CopyPolicy, DepartureRecord, KeyGrant, LogPosition, MemberAbilities, MemberContact,
-    MemberPresence, NarTag, OriginalPush, PathReads, PathRecord, PathTag, Pin, PromiseRecord,
-    Record, RelayHubReason, RemovalReason, SealedRecord, TombstoneRecord, VersionTag,
+    AddedPathSignatures, Attachment, CacheConfig, CacheGenesis, CacheRight, CopyPolicy,
+    DepartureRecord, KeyGrant, LogPosition, MemberAbilities, MemberContact, MemberPresence, NarTag,
+    OriginalPush, PathRecord, PathTag, Pin, PromiseRecord, Record, RelayHubReason, RemovalReason,
+    SealedRecord, SignatureNotes, TombstoneRecord, TouchRecord, VersionTag,
 };
 use attic_p2p::segment::{ForkProof, Segment, SegmentId, SegmentPosition};
 use attic_p2p::signed::Signed;
 use attic_p2p::wire::{
-    ChunkRange, ChunkedNarId, Frame, RequestErrorCode, RequestPriority, SectionAvailability,
-    SectionSet, StreamHello, WireDecoder,
+    ChunkRange, ChunkedNarId, Frame, HeldSections, RequestErrorCode, RequestPriority, SectionSet,
+    StreamHello, WireDecoder,
 };
 use attic_store::{NarHash, SecretKey, StoreDir};
 use bytes::Bytes;
@@ -171,7 +171,7 @@ fn certificate(number: u8) -> Signed<Certificate> {
     Signed::new(certificate, &cluster_key())
 }
 
-fn delegation(usage: DelegationPurpose) -> Signed<Delegation> {
+fn delegation(usage: DelegatedKeyUsage) -> Signed<Delegation> {
     let delegation = Delegation {
         version: attic_p2p::membership::VERSION,
         cluster: cluster_id(),
@@ -186,7 +186,7 @@ fn delegation(usage: DelegationPurpose) -> Signed<Delegation> {
 }
 
 fn delegated(number: u8) -> Signed<Certificate> {
-    let issuer = CertIssuer::Delegate(Box::new(delegation(DelegationPurpose::Invite)));
+    let issuer = CertIssuer::Delegate(Box::new(delegation(DelegatedKeyUsage::Invite)));
     let certificate = Certificate::new(
         cluster_id(),
         certificate_subject(number),
@@ -197,7 +197,7 @@ fn delegated(number: u8) -> Signed<Certificate> {
     Signed::new(certificate, &invite_key())
 }
 
-fn revocation(subject: RevokeTarget) -> Signed<Revocation> {
+fn revocation(subject: RevocationSubject) -> Signed<Revocation> {
     Signed::new(Revocation::new(cluster_id(), subject, NOW), &cluster_key())
 }
 
@@ -231,29 +231,35 @@ fn golden_membership() {
         golden.check(name, certificate, Signed::encode, Signed::decode);
     }
     for (name, usage) in [
-        ("invite", DelegationPurpose::Invite),
-        ("issuer", DelegationPurpose::Issuer),
+        ("invite", DelegatedKeyUsage::Invite),
+        ("issuer", DelegatedKeyUsage::Issuer),
     ] {
         let name = format!("delegation-{name}");
         golden.check(&name, delegation(usage), Signed::encode, Signed::decode);
     }
-    let mut cut = Revocation::new(cluster_id(), RevokeTarget::Node(node(5)), NOW);
+    let mut cut = Revocation::new(cluster_id(), RevocationSubject::Node(node(5)), NOW);
     cut.upto_seq = Some(300);
     let invite = invite_key().id();
     let cache = CacheId::from_bytes([6; 16]);
     for (name, revocation) in [
-        ("revocation-node", revocation(RevokeTarget::Node(node(3)))),
+        (
+            "revocation-node",
+            revocation(RevocationSubject::Node(node(3))),
+        ),
         (
             "revocation-invite",
-            revocation(RevokeTarget::Invite(invite)),
+            revocation(RevocationSubject::Invite(invite)),
         ),
-        ("revocation-cache", revocation(RevokeTarget::Cache(cache))),
+        (
+            "revocation-cache",
+            revocation(RevocationSubject::Cache(cache)),
+        ),
         ("revocation-node-cut", Signed::new(cut, &cluster_key())),
     ] {
         assert!(revocation.check(&genesis()).is_ok());
         golden.check(name, revocation, Signed::encode, Signed::decode);
     }
-    let open = TicketKind::Open(Box::new(delegation(DelegationPurpose::Invite)));
+    let open = TicketKind::Open(Box::new(delegation(DelegatedKeyUsage::Invite)));
     for (name, kind) in [
         ("ticket-counted", TicketKind::Counted(terms())),
         ("ticket-open", open),
@@ -301,7 +307,7 @@ fn golden_handshake() {
             revocations,
         }))
     };
-    let revoked = vec![revocation(RevokeTarget::Node(node(7)))];
+    let revoked = vec![revocation(RevocationSubject::Node(node(7)))];
     let not_after = NOW;
     let issuers = vec![address()];
     let mut check = |name: &str, reply| {
@@ -334,7 +340,7 @@ fn golden_handshake() {
     ] {
         check(name, HelloReply::Refused(refusal));
     }
-    let proven = revocation(RevokeTarget::Node(node(3)));
+    let proven = revocation(RevocationSubject::Node(node(3)));
     let bytes = HelloReply::encode_revoked(&proven);
     let read = |bytes: &[u8]| HelloReply::appended_revocation(bytes).ok_or("no revocation");
     golden.check(
@@ -423,7 +429,7 @@ fn golden_records() {
         ("member", Record::Member(certificate(3))),
         (
             "revoke",
-            Record::Revoke(revocation(RevokeTarget::Node(node(3)))),
+            Record::Revoke(revocation(RevocationSubject::Node(node(3)))),
         ),
         ("cache", Record::Cache(Signed::new(config, &owner))),
         (
@@ -440,7 +446,7 @@ fn golden_records() {
         ("path-content-addressed", Record::Path(addressed)),
         ("hold", Record::Have(tags.clone())),
         ("release", Record::Release(tags)),
-        ("touch", Record::Touch(PathReads { cache, hour, paths })),
+        ("touch", Record::Touch(TouchRecord { cache, hour, paths })),
         ("pin", Record::Pin(pin.clone())),
         (
             "pin-published",
@@ -486,7 +492,7 @@ fn golden_records_of_copies_and_removals() {
         versions: Vec::new(),
     };
     let signatures = test.path(1).info.signatures;
-    let notes = AddedSignatures {
+    let notes = SignatureNotes {
         cache,
         ended_keys: vec!["cache-0".to_owned()],
         paths: vec![AddedPathSignatures { hash, signatures }],
@@ -747,7 +753,7 @@ fn golden_frames() {
         deadline: Duration::from_millis(1500),
     };
     let base = attic_p2p::wire::DeltaBaseOffer {
-        name: attic_p2p::wire::DeltaBaseId {
+        name: attic_p2p::wire::DeltaBaseName {
             path: attic_store::StorePathHash::from_bytes([3; 20]),
             nar: NarHash::from_bytes([4; 32]),
         },
@@ -786,9 +792,9 @@ fn golden_frames() {
         ("hello", Frame::Hello(hello)),
         ("have-query", query(object)),
         ("have-query-of-cache", query(of_cache)),
-        ("have-nothing", have(SectionAvailability::Nothing)),
-        ("have-complete", have(SectionAvailability::Complete)),
-        ("have-partial", have(SectionAvailability::Partial(some))),
+        ("have-nothing", have(HeldSections::Nothing)),
+        ("have-complete", have(HeldSections::Complete)),
+        ("have-partial", have(HeldSections::Partial(some))),
         (
             "claim",
             Frame::Intent {

@@ -3,7 +3,7 @@
 use attic_p2p::copies::{
     EvaluatedKeepRequest, KeepReply, KeepStep, LocalCopyState, LogSyncState, PathAction,
     PathMismatch, PathPlanInputs, PlanTrigger, RejoinedPathOrigin, ReplacedVersion,
-    ShortfallReasons, StoredPath, WinningVersionAvailability, plan,
+    RivalAvailability, ShortfallReasons, StoredPath, plan,
 };
 use attic_p2p::directory::PathStatus;
 use attic_p2p::record::{Attachment, NarTag};
@@ -466,7 +466,7 @@ fn difference(status: &PathStatus, conditions: &[PathCondition]) -> PathMismatch
             is_doubtful: is(PathCondition::Doubtful),
         },
         (PathStatus::Replaced(dot, record), _) => PathMismatch::Replaced(ReplacedVersion {
-            rival: WinningVersionAvailability {
+            rival: RivalAvailability {
                 is_kept: !is(PathCondition::RivalLost),
                 is_in_reach: !is(PathCondition::RivalLost) && !is(PathCondition::RivalOff),
                 has_enough_copies: is(PathCondition::RivalCopied),

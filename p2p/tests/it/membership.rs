@@ -6,11 +6,11 @@ use attic_p2p::identity::Identity;
 use attic_p2p::ids::NodeId;
 use attic_p2p::membership::address::NodeAddress;
 use attic_p2p::membership::certificate::{
-    CertIssuer, Certificate, CertificateSubject, Delegation, DelegationPurpose,
+    CertIssuer, Certificate, CertificateSubject, DelegatedKeyUsage, Delegation,
 };
 use attic_p2p::membership::gate::{
-    GateBackend, GateSnapshot, LocalMembership, MemberGate, RENEWAL_GRACE, RefusingSide,
-    check_renewal, check_renewed,
+    GateBackend, GateView, LocalMembership, MemberGate, RENEWAL_GRACE, RefusingSide, check_renewal,
+    check_renewed,
 };
 use attic_p2p::membership::genesis::{ClusterGenesis, ClusterKey};
 use attic_p2p::membership::hello::{
@@ -19,7 +19,7 @@ use attic_p2p::membership::hello::{
 use attic_p2p::membership::invite::{Invite, InviteKey, InviteTable, InviteTerms};
 use attic_p2p::membership::legacy_nodes::LegacyNodePolicy;
 use attic_p2p::membership::newcomer::NewcomerGate;
-use attic_p2p::membership::revocation::{Revocation, RevocationSet, RevokeTarget};
+use attic_p2p::membership::revocation::{Revocation, RevocationSet, RevocationSubject};
 use attic_p2p::membership::rights::MemberRights;
 use attic_p2p::membership::scopes::Scopes;
 use attic_p2p::membership::sealing::{OpeningKey, SealingKey};
@@ -41,7 +41,7 @@ const NEWCOMER: u8 = 3;
 /// An in-memory node whose operations complete immediately.
 struct NodeState {
     now: UnixTime,
-    view: GateSnapshot,
+    view: GateView,
     invites: InviteTable,
     disk_full: bool,
     met: Vec<Certificate>,
@@ -57,7 +57,7 @@ impl GateBackend for SharedNode {
         self.lock().now
     }
 
-    fn view(&self) -> Arc<GateSnapshot> {
+    fn view(&self) -> Arc<GateView> {
         Arc::new(self.lock().view.clone())
     }
 
@@ -112,7 +112,7 @@ impl GateBackend for SharedNode {
 
 impl SharedNode {
     fn new(number: u8, membership: LocalMembership) -> SharedNode {
-        let view = GateSnapshot {
+        let view = GateView {
             node: node(number),
             sealing_key: sealing_key(number),
             genesis: genesis(),
@@ -170,7 +170,7 @@ impl SharedNode {
         }
     }
 
-    fn knows(&self, subject: RevokeTarget) -> bool {
+    fn knows(&self, subject: RevocationSubject) -> bool {
         self.view().revocations.get(subject).is_some()
     }
 
@@ -215,7 +215,7 @@ fn by_cluster(holder: CertificateSubject, now: UnixTime) -> Signed<Certificate> 
     Signed::new(certificate, &cluster_key())
 }
 
-fn revocation(subject: RevokeTarget) -> Signed<Revocation> {
+fn revocation(subject: RevocationSubject) -> Signed<Revocation> {
     let revocation = Revocation::new(genesis().cluster_id(), subject, NOW);
     Signed::new(revocation, &cluster_key())
 }
@@ -226,7 +226,7 @@ fn by_ticket(number: u8) -> Signed<Certificate> {
         version: VERSION,
         cluster: genesis().cluster_id(),
         key: invite_key().id(),
-        usage: DelegationPurpose::Invite,
+        usage: DelegatedKeyUsage::Invite,
         role: Role::Member,
         scopes: Scopes::read_all(),
         serial: [0; 16],
@@ -492,7 +492,7 @@ fn a_proof_is_valid_only_for_its_two_ends() {
 fn the_revoked_stay_out_on_both_sides() {
     let member = SharedNode::member(MEMBER);
     let revoked = SharedNode::member(NEWCOMER);
-    member.add_revocations(vec![revocation(RevokeTarget::Node(node(NEWCOMER)))]);
+    member.add_revocations(vec![revocation(RevocationSubject::Node(node(NEWCOMER)))]);
     assert_eq!(handshake(&revoked, &member), Err(AdmissionRefusal::Revoked));
     assert_eq!(handshake(&member, &revoked), Err(AdmissionRefusal::Revoked));
     assert_eq!(revoked.lock().refused_by, [RefusingSide::Listener]);
@@ -502,7 +502,7 @@ fn the_revoked_stay_out_on_both_sides() {
 /// A refused node accepts its revocation only with a valid proof.
 #[test]
 fn revoked_node_receives_the_proof() {
-    let subject = RevokeTarget::Node(node(NEWCOMER));
+    let subject = RevocationSubject::Node(node(NEWCOMER));
     let member = SharedNode::member(MEMBER);
     member.add_revocations(vec![revocation(subject)]);
     let revoked = SharedNode::member(NEWCOMER);
@@ -529,14 +529,14 @@ fn revoked_node_receives_the_proof() {
 #[test]
 fn a_revoked_node_does_not_come_back_with_a_ticket() {
     let issuer = SharedNode::issuer(5);
-    issuer.add_revocations(vec![revocation(RevokeTarget::Node(node(NEWCOMER)))]);
+    issuer.add_revocations(vec![revocation(RevocationSubject::Node(node(NEWCOMER)))]);
     let outcome = handshake(&SharedNode::newcomer(NEWCOMER), &issuer);
     assert_eq!(outcome, Err(AdmissionRefusal::Revoked));
 }
 
 #[test]
 fn revoked_ticket_blocks_joiners_and_its_members() {
-    let revoked = vec![revocation(RevokeTarget::Invite(invite_key().id()))];
+    let revoked = vec![revocation(RevocationSubject::Invite(invite_key().id()))];
     let issuer = SharedNode::issuer(5);
     issuer.add_revocations(revoked.clone());
     let outcome = handshake(&SharedNode::newcomer(NEWCOMER), &issuer);
@@ -548,7 +548,7 @@ fn revoked_ticket_blocks_joiners_and_its_members() {
 #[test]
 fn revocations_travel_with_the_reply() {
     let member = SharedNode::member(MEMBER);
-    let subject = RevokeTarget::Node(node(9));
+    let subject = RevocationSubject::Node(node(9));
     member.add_revocations(vec![revocation(subject)]);
     let dialer = SharedNode::member(NEWCOMER);
     assert_eq!(handshake(&dialer, &member), Ok(()));
@@ -701,7 +701,7 @@ fn a_connected_member_is_renewed_by_the_rules_of_the_gate() {
         Err(AdmissionRefusal::NotAMember)
     );
     let mut revoking = issuer.clone();
-    let revocation = revocation(RevokeTarget::Node(node(MEMBER)));
+    let revocation = revocation(RevocationSubject::Node(node(MEMBER)));
     revoking.revocations.insert(revocation, &genesis()).unwrap();
     assert_eq!(
         renew_with(&revoking, due, MEMBER),
@@ -797,7 +797,7 @@ fn a_newcomer_wants_a_certificate_for_its_ticket() {
 
 #[test]
 fn forged_revocations_end_the_connection_and_are_not_stored() {
-    let subject = RevokeTarget::Node(node(9));
+    let subject = RevocationSubject::Node(node(9));
     let forged = revocation(subject).value().clone();
     let forged = Signed::new(forged, &Identity::from_seed([MEMBER; 32]));
     let dialer = SharedNode::member(NEWCOMER);

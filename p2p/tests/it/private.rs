@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use attic_p2p::directory::{Directory, DirectoryEvent, KeylessUnsealer};
+use attic_p2p::directory::{Directory, DirectoryChange, KeylessUnsealer};
 use attic_p2p::ids::{CacheId, NodeId, RecordId};
 use attic_p2p::log::{LogStore, MemoryLog};
 use attic_p2p::membership::Role;
@@ -37,7 +37,7 @@ impl DirectoryFixture {
         node
     }
 
-    fn get_keys(&mut self, keyring: Keyring) -> Vec<DirectoryEvent> {
+    fn get_keys(&mut self, keyring: Keyring) -> Vec<DirectoryChange> {
         let opened = self
             .directory
             .set_unsealer(Arc::new(keyring), &mut self.log);

@@ -50,7 +50,7 @@ pub enum InjectedFault {
 
 /// The probability of each fault, in thousandths. The remaining requests have no fault.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct FaultProbabilities {
+pub struct FaultChances {
     /// Probability of [`InjectedFault::RequestLost`].
     pub request_lost: u32,
     /// Probability of [`InjectedFault::ResponseLost`].
@@ -70,7 +70,7 @@ pub struct FaultProbabilities {
 struct MemoryServerState {
     objects: BTreeMap<String, StoredObject>,
     /// Writes and deletions that are yet to be applied, each after this many more requests.
-    pending: Vec<(u32, ObjectMutation)>,
+    pending: Vec<(u32, ObjectEffect)>,
     /// The previous value of each changed key, oldest first.
     history: VecDeque<(String, Option<StoredObject>)>,
     /// How many changes listings are behind.
@@ -88,7 +88,7 @@ struct StoredObject {
 }
 
 #[derive(Clone, Debug)]
-enum ObjectMutation {
+enum ObjectEffect {
     Put(String, Bytes),
     Delete(String),
 }
@@ -98,7 +98,7 @@ struct MemoryClientState {
     /// The faults for the next requests, each with the only operation that it applies to, if any.
     script: VecDeque<(Option<BucketOp>, Option<InjectedFault>)>,
     random: SplitMix64,
-    chances: FaultProbabilities,
+    chances: FaultChances,
     is_down: bool,
     counters: BucketCounters,
     health: BucketHealth,
@@ -150,7 +150,7 @@ impl MemoryBucket {
     }
 
     /// Injects random faults, determined by `seed`, into this client's later requests.
-    pub fn set_random_faults(&self, seed: u64, chances: FaultProbabilities) {
+    pub fn set_random_faults(&self, seed: u64, chances: FaultChances) {
         let mut client = self.client.lock();
         client.random = SplitMix64::new(seed);
         client.chances = chances;
@@ -201,7 +201,7 @@ impl MemoryBucket {
 
     /// Writes an object, bypassing faults, to simulate another writer or corruption.
     pub fn insert_object(&self, key: &str, body: Bytes) {
-        let effect = ObjectMutation::Put(key.to_owned(), body);
+        let effect = ObjectEffect::Put(key.to_owned(), body);
         self.server.lock().apply(effect);
     }
 
@@ -212,7 +212,7 @@ impl MemoryBucket {
 
     /// Deletes an object, bypassing faults.
     pub fn remove_object(&self, key: &str) {
-        let effect = ObjectMutation::Delete(key.to_owned());
+        let effect = ObjectEffect::Delete(key.to_owned());
         self.server.lock().apply(effect);
     }
 
@@ -221,7 +221,7 @@ impl MemoryBucket {
         &self,
         operation: BucketOp,
         key: &str,
-        effect: Option<ObjectMutation>,
+        effect: Option<ObjectEffect>,
         read: impl FnOnce(&MemoryServerState) -> Result<T, BucketError>,
     ) -> Result<T, BucketError> {
         operation.check_key(key)?;
@@ -262,7 +262,7 @@ impl MemoryBucket {
 impl Bucket for MemoryBucket {
     fn put<'a>(&'a self, key: &'a str, body: Bytes) -> BucketFuture<'a, ()> {
         let len = body.len() as u64;
-        let effect = ObjectMutation::Put(key.to_owned(), body);
+        let effect = ObjectEffect::Put(key.to_owned(), body);
         let outcome = self.request(BucketOp::Put, key, Some(effect), |_| Ok(()));
         self.client.lock().counters.put.bytes += outcome.as_ref().map_or(0, |()| len);
         Box::pin(ready(outcome))
@@ -308,7 +308,7 @@ impl Bucket for MemoryBucket {
     }
 
     fn delete<'a>(&'a self, key: &'a str) -> BucketFuture<'a, ()> {
-        let effect = ObjectMutation::Delete(key.to_owned());
+        let effect = ObjectEffect::Delete(key.to_owned());
         let outcome = self.request(BucketOp::Delete, key, Some(effect), |_| Ok(()));
         Box::pin(ready(outcome))
     }
@@ -328,7 +328,7 @@ impl MemoryServerState {
         &mut self,
         operation: BucketOp,
         key: &str,
-        effect: Option<ObjectMutation>,
+        effect: Option<ObjectEffect>,
         fault: Option<InjectedFault>,
     ) -> Result<(), BucketError> {
         for (delay, effect) in std::mem::take(&mut self.pending) {
@@ -366,15 +366,15 @@ impl MemoryServerState {
         })
     }
 
-    fn apply(&mut self, effect: ObjectMutation) {
+    fn apply(&mut self, effect: ObjectEffect) {
         let (before, key) = match effect {
-            ObjectMutation::Put(key, body) => {
+            ObjectEffect::Put(key, body) => {
                 self.archived.remove(&key);
                 let modified = self.now;
                 let stored = StoredObject { body, modified };
                 (self.objects.insert(key.clone(), stored), key)
             }
-            ObjectMutation::Delete(key) => (self.objects.remove(&key), key),
+            ObjectEffect::Delete(key) => (self.objects.remove(&key), key),
         };
         self.history.push_back((key, before));
         if self.history.len() > HISTORY_MAX {

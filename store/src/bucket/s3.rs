@@ -42,7 +42,7 @@ use limiter::{ConcurrencyLimiter, RequestPermit};
 use options::build_client;
 use response::{check_range, complete_truncated_error, content_length, declared_len, read_body};
 use tokio::time::{sleep, timeout, timeout_at};
-use uplink::UploadSpeedMeter;
+use uplink::UplinkMeter;
 
 use super::{
     Bucket, BucketCounters, BucketError, BucketFuture, BucketHealth, BucketOp, ListPage,
@@ -71,7 +71,7 @@ pub struct S3Bucket {
 #[derive(Debug)]
 struct S3ClientState {
     breaker: CircuitBreaker,
-    uplink: UploadSpeedMeter,
+    uplink: UplinkMeter,
     /// The reason reported while the breaker is open.
     outage_reason: String,
     counters: BucketCounters,
@@ -99,7 +99,7 @@ impl S3Bucket {
             clock,
             state: Mutex::new(S3ClientState {
                 breaker: CircuitBreaker::new(BREAKER),
-                uplink: UploadSpeedMeter::default(),
+                uplink: UplinkMeter::default(),
                 outage_reason: String::new(),
                 counters: BucketCounters::default(),
                 health: BucketHealth::default(),

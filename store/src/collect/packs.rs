@@ -18,7 +18,7 @@ use crate::locator::ChunkLocation;
 use crate::pack::scan::read_contents;
 use crate::pack::{FooterEntry, PackFile};
 use crate::pack_id::PackId;
-use crate::record::{ManifestRecordBody, MetadataRow, RecordKind};
+use crate::record::{ImportedManifest, MetadataRow, RecordKind};
 use crate::store::append::RecordAppender;
 use crate::store::inner::StoreInner;
 use crate::store::progress::CollectionProgress;
@@ -398,7 +398,7 @@ impl StoreInner {
                 out.append_chunk_copy(None, id, header.raw_len, &body)?;
             }
             RecordKind::Manifest => {
-                let Some((imported, manifest)) = ManifestRecordBody::decode_full(&body) else {
+                let Some((imported, manifest)) = ImportedManifest::decode_full(&body) else {
                     return Ok(false);
                 };
                 let row = out.manifest_copy(&manifest, &imported)?;

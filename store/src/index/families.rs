@@ -15,7 +15,7 @@ use crate::store_path::{StorePath, StorePathHash};
 pub const FAMILY_NAR_LEN_MIN: u64 = 4 << 10;
 
 #[derive(Default)]
-pub(super) struct DeltaBaseTable {
+pub(super) struct FamilyTable {
     /// Each bucket is sorted from new to old. Families whose keys end in the same bits share a bucket.
     buckets: HashMap<u16, Vec<DeltaBaseEntry>>,
     pub(super) scan: DeltaBaseScanState,
@@ -38,7 +38,7 @@ struct DeltaBaseEntry {
     hash: StorePathHash,
 }
 
-impl DeltaBaseTable {
+impl FamilyTable {
     pub(super) fn add(&mut self, row: &PathRow) {
         if matches!(self.scan, DeltaBaseScanState::NotBegun)
             || row.info.nar_size < FAMILY_NAR_LEN_MIN

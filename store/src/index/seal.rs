@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use twox_hash::XxHash3_64;
 
 /// Seals an index on drop. Must be dropped after the last database handle.
-pub(super) struct IndexChecksumGuard {
+pub(super) struct IndexSealGuard {
     dir: PathBuf,
 }
 
@@ -25,7 +25,7 @@ pub(super) enum IndexChecksumStatus {
     Absent,
 }
 
-impl IndexChecksumGuard {
+impl IndexSealGuard {
     /// Creates the guard for the open index in `dir`, and removes any old seal.
     pub(super) fn new(dir: &Path) -> Self {
         let _ = fs::remove_file(dir.join(FILE));
@@ -67,7 +67,7 @@ impl IndexChecksumGuard {
     }
 }
 
-impl Drop for IndexChecksumGuard {
+impl Drop for IndexSealGuard {
     fn drop(&mut self) {
         if self.write().is_err() {
             // Without a seal, the next start checks the index by reading every row.

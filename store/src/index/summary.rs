@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use crate::cache_name::CacheName;
 use crate::frame::checksum;
 use crate::hash::NarHash;
-use crate::index::seal::IndexChecksumGuard;
+use crate::index::seal::IndexSealGuard;
 use crate::lock::Mutex;
 use crate::narinfo::PathInfo;
 use crate::references::ReferrerIndex;
@@ -110,7 +110,7 @@ impl Drop for CacheSummaryTable {
         let by_cache = self.by_cache.lock();
         let paths: u64 = by_cache.values().map(|summary| summary.totals.paths).sum();
         if paths >= SAVED_PATHS_MIN
-            && let Some(seal) = IndexChecksumGuard::read(&self.index_dir)
+            && let Some(seal) = IndexSealGuard::read(&self.index_dir)
             && let Ok(body) = postcard::to_stdvec(&*by_cache)
         {
             let bytes = [&seal[..], &checksum(&body).to_le_bytes(), &body].concat();

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use crate::locator::error::LocatorError;
 use crate::locator::page::{ENTRIES_PER_PAGE, PAGE_LEN, PageEntry};
-use crate::locator::run::{FlushNumberRange, SortedRun};
+use crate::locator::run::{FlushSpan, SortedRun};
 use crate::locator::run_writer::RunWriter;
 use crate::pack_id::PackId;
 
@@ -113,10 +113,10 @@ fn next_entry(sources: &mut [RunCursor<'_>]) -> Result<Option<PageEntry>, MergeE
     }
 }
 
-fn combined_span(runs: &[Arc<SortedRun>]) -> Option<FlushNumberRange> {
+fn combined_span(runs: &[Arc<SortedRun>]) -> Option<FlushSpan> {
     runs.iter()
         .map(|run| run.tail.span)
-        .reduce(FlushNumberRange::union)
+        .reduce(FlushSpan::union)
 }
 
 /// The packs of the new run and their numbers in it.

@@ -2,7 +2,7 @@
 //! the store's data files (*packs*). A page is the unit that a lookup reads and verifies.
 //!
 //! **Shape**: 4096 bytes, little endian: 85 entries, their XXH3 (8 bytes), and 8 zero bytes. The hash uses the run's
-//! [seed](super::run::FlushNumberRange::seed), so a page of another run fails it. An entry is a chunk id (32 bytes), then the
+//! [seed](super::run::FlushSpan::seed), so a page of another run fails it. An entry is a chunk id (32 bytes), then the
 //! pack's number, the offset, and the raw and compressed lengths (4 each). A run's last page is padded with zeros.
 
 use std::ops::Range;

@@ -40,16 +40,16 @@ use crate::pack_id::PackId;
 pub(super) struct SortedRun {
     pub(super) path: PathBuf,
     pub(super) file: File,
-    pub(super) tail: RunMetadata,
+    pub(super) tail: RunTail,
     /// Set when a page is found damaged: the run's packs may no longer be fully indexed.
     damaged: AtomicBool,
 }
 
 /// The *tail* of a run: the part after its pages, which stays in memory.
 #[derive(Debug)]
-pub(super) struct RunMetadata {
+pub(super) struct RunTail {
     pub(super) entries: u64,
-    pub(super) span: FlushNumberRange,
+    pub(super) span: FlushSpan,
     pub(super) fence: Vec<u64>,
     pub(super) filter: BloomFilter,
     pub(super) packs: Vec<PackEntryCount>,
@@ -57,7 +57,7 @@ pub(super) struct RunMetadata {
 
 /// The range of flushes whose entries a run contains, by sequence number, both ends included.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct FlushNumberRange {
+pub(super) struct FlushSpan {
     pub(super) first: u64,
     pub(super) last: u64,
 }
@@ -69,7 +69,7 @@ pub(super) struct PackEntryCount {
 }
 
 impl SortedRun {
-    pub(super) fn new(path: PathBuf, file: File, tail: RunMetadata) -> Self {
+    pub(super) fn new(path: PathBuf, file: File, tail: RunTail) -> Self {
         Self {
             path,
             file,
@@ -166,7 +166,7 @@ impl SortedRun {
     }
 }
 
-impl FlushNumberRange {
+impl FlushSpan {
     /// The combined span of adjacent runs.
     pub(super) fn union(self, other: Self) -> Self {
         Self {
@@ -194,7 +194,7 @@ impl FlushNumberRange {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct RunTrailer {
     pub(super) entries: u64,
-    pub(super) span: FlushNumberRange,
+    pub(super) span: FlushSpan,
     pub(super) packs: u32,
     pub(super) filter_blocks: u32,
     pub(super) tail_check: u64,
@@ -220,7 +220,7 @@ impl RunTrailer {
             bytes.starts_with(MAGIC) && u64_at(bytes, 56) == XxHash3_64::oneshot(&bytes[..56]);
         intact.then(|| Self {
             entries: u64_at(bytes, 8),
-            span: FlushNumberRange {
+            span: FlushSpan {
                 first: u64_at(bytes, 16),
                 last: u64_at(bytes, 24),
             },
@@ -244,7 +244,7 @@ impl RunTrailer {
 }
 
 /// Reads everything but the pages. Allocation is bounded by the file length.
-fn read_tail(file: &File) -> Option<RunMetadata> {
+fn read_tail(file: &File) -> Option<RunTail> {
     let len = file.metadata().ok()?.len();
     let at = len.checked_sub(TRAILER_LEN as u64)?;
     let mut bytes = [0; TRAILER_LEN];
@@ -256,7 +256,7 @@ fn read_tail(file: &File) -> Option<RunMetadata> {
     let fence = reader.read_words(trailer.page_count() as usize)?;
     let filter = reader.read_words(trailer.filter_blocks as usize * BLOCK_WORDS)?;
     let packs = reader.read_packs(trailer.packs as usize)?;
-    let tail = RunMetadata {
+    let tail = RunTail {
         entries: trailer.entries,
         span: trailer.span,
         fence,

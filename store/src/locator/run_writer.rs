@@ -11,14 +11,14 @@ use twox_hash::XxHash3_64;
 use crate::atomic_file::{AtomicFile, DEFAULT_MODE};
 use crate::locator::filter::{BloomFilter, id_word};
 use crate::locator::page::{self, ENTRIES_PER_PAGE, PageEntry};
-use crate::locator::run::{FlushNumberRange, PackEntryCount, RunMetadata, RunTrailer, SortedRun};
+use crate::locator::run::{FlushSpan, PackEntryCount, RunTail, RunTrailer, SortedRun};
 use crate::pack_id::PackId;
 
 /// Writes a run to a temporary file, which is removed on drop.
 pub(super) struct RunWriter {
     path: PathBuf,
     out: BufWriter<AtomicFile>,
-    tail: RunMetadata,
+    tail: RunTail,
     page: Vec<PageEntry>,
 }
 
@@ -27,7 +27,7 @@ impl RunWriter {
     /// range of those in this run. It names the file and seeds its checksums. `entries_max` sizes the Bloom filter.
     pub(super) fn create(
         dir: &Path,
-        span: FlushNumberRange,
+        span: FlushSpan,
         packs: impl IntoIterator<Item = PackId>,
         entries_max: u64,
     ) -> io::Result<Self> {
@@ -36,7 +36,7 @@ impl RunWriter {
         let packs = packs
             .into_iter()
             .map(|id| PackEntryCount { id, entries: 0 });
-        let tail = RunMetadata {
+        let tail = RunTail {
             entries: 0,
             span,
             fence: Vec::new(),

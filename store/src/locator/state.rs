@@ -10,7 +10,7 @@ use std::sync::Arc;
 use crate::hash::ChunkId;
 use crate::locator::location::ChunkLocation;
 use crate::locator::page::PageEntry;
-use crate::locator::run::{FlushNumberRange, SortedRun};
+use crate::locator::run::{FlushSpan, SortedRun};
 use crate::pack_id::PackId;
 
 #[derive(Debug, Default)]
@@ -24,7 +24,7 @@ pub(super) struct LocatorState {
     /// Oldest first. Copy-on-write, so readers can keep a snapshot.
     runs: Arc<Vec<Arc<SortedRun>>>,
     /// Every pack seen since opening, even deleted ones. Each takes 40 bytes of memory.
-    packs: HashMap<PackId, PackIndexing>,
+    packs: HashMap<PackId, PackIndexingStatus>,
     /// Damaged copies that lookups skip, by chunk, pack and offset.
     hidden_copies: HashSet<(ChunkId, PackId, u32)>,
     next_age: u32,
@@ -45,7 +45,7 @@ struct MemoryEntryKey {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum PackIndexing {
+enum PackIndexingStatus {
     /// Some or all of its entries are missing.
     Absent,
     /// Its entries are being inserted.
@@ -63,7 +63,7 @@ enum PackIndexing {
 pub(super) struct FlushBatch {
     entries: UnflushedChunkLocations,
     packs: BTreeSet<PackId>,
-    pub(super) span: FlushNumberRange,
+    pub(super) span: FlushSpan,
 }
 
 /// The runs to search for a chunk that is not in memory.
@@ -78,7 +78,7 @@ impl LocatorState {
     pub(super) fn new(runs: Vec<Arc<SortedRun>>) -> Self {
         let listed = runs.iter().flat_map(|run| &run.tail.packs);
         let packs = listed
-            .map(|pack| (pack.id, PackIndexing::Covered))
+            .map(|pack| (pack.id, PackIndexingStatus::Covered))
             .collect();
         let last_flush = runs.iter().map(|run| run.tail.span.last).max();
         Self {
@@ -90,13 +90,19 @@ impl LocatorState {
     }
 
     pub(super) fn insert(&mut self, id: ChunkId, at: ChunkLocation) {
-        let age = match self.packs.entry(at.pack).or_insert(PackIndexing::Absent) {
-            PackIndexing::Complete { .. } | PackIndexing::Covered | PackIndexing::Dead => return,
-            PackIndexing::Filling { age } => *age,
-            absent @ PackIndexing::Absent => {
+        let age = match self
+            .packs
+            .entry(at.pack)
+            .or_insert(PackIndexingStatus::Absent)
+        {
+            PackIndexingStatus::Complete { .. }
+            | PackIndexingStatus::Covered
+            | PackIndexingStatus::Dead => return,
+            PackIndexingStatus::Filling { age } => *age,
+            absent @ PackIndexingStatus::Absent => {
                 let age = self.next_age;
                 self.next_age = age.saturating_add(1);
-                *absent = PackIndexing::Filling { age };
+                *absent = PackIndexingStatus::Filling { age };
                 age
             }
         };
@@ -106,28 +112,31 @@ impl LocatorState {
 
     /// Moves a pack's entries from `filling` to `complete`. A damaged run that also had them may then be dropped.
     pub(super) fn complete_pack(&mut self, pack: PackId) {
-        let status = self.packs.entry(pack).or_insert(PackIndexing::Absent);
-        if matches!(status, PackIndexing::Absent | PackIndexing::Filling { .. }) {
+        let status = self.packs.entry(pack).or_insert(PackIndexingStatus::Absent);
+        if matches!(
+            status,
+            PackIndexingStatus::Absent | PackIndexingStatus::Filling { .. }
+        ) {
             let mut entries = 0;
             for (key, at) in self.filling.iter().filter(|(_, at)| at.pack == pack) {
                 self.complete.insert(*key, *at);
                 entries += 1;
             }
             self.filling.retain(|_, at| at.pack != pack);
-            *status = PackIndexing::Complete { entries };
+            *status = PackIndexingStatus::Complete { entries };
             self.release_damaged_runs();
         }
     }
 
     pub(super) fn drop_pack(&mut self, pack: PackId) {
-        self.packs.insert(pack, PackIndexing::Dead);
+        self.packs.insert(pack, PackIndexingStatus::Dead);
         self.remove_dead();
     }
 
     pub(super) fn retain_packs(&mut self, live: &BTreeSet<PackId>) {
         for (pack, status) in &mut self.packs {
             if !live.contains(pack) {
-                *status = PackIndexing::Dead;
+                *status = PackIndexingStatus::Dead;
             }
         }
         self.remove_dead();
@@ -135,7 +144,7 @@ impl LocatorState {
 
     /// Drops what is known of deleted packs. Their entries in `complete` and in runs are only skipped by lookups.
     fn remove_dead(&mut self) {
-        let live = |pack: &PackId| self.packs.get(pack) != Some(&PackIndexing::Dead);
+        let live = |pack: &PackId| self.packs.get(pack) != Some(&PackIndexingStatus::Dead);
         self.filling.retain(|_, at| live(&at.pack));
         self.hidden_copies.retain(|(_, pack, _)| live(pack));
         self.removals += 1;
@@ -153,14 +162,14 @@ impl LocatorState {
     }
 
     pub(super) fn is_live(&self, pack: PackId) -> bool {
-        !matches!(self.packs.get(&pack), None | Some(PackIndexing::Dead))
+        !matches!(self.packs.get(&pack), None | Some(PackIndexingStatus::Dead))
     }
 
     pub(super) fn fully_indexed_packs(&self) -> BTreeSet<PackId> {
-        let is_indexed = |status: &PackIndexing| {
+        let is_indexed = |status: &PackIndexingStatus| {
             matches!(
                 status,
-                PackIndexing::Complete { .. } | PackIndexing::Covered
+                PackIndexingStatus::Complete { .. } | PackIndexingStatus::Covered
             )
         };
         let packs = self.packs.iter().filter(|(_, status)| is_indexed(status));
@@ -195,7 +204,7 @@ impl LocatorState {
     pub(super) fn len(&self) -> u64 {
         // Count by pack, because entries of dead packs stay in memory until the next flush.
         let complete = self.packs.values().map(|status| match status {
-            PackIndexing::Complete { entries } => u64::from(*entries),
+            PackIndexingStatus::Complete { entries } => u64::from(*entries),
             _ => 0,
         });
         let in_runs = self.runs.iter().map(|run| self.live_entries(run));
@@ -221,14 +230,14 @@ impl LocatorState {
         let complete = self
             .packs
             .iter()
-            .filter(|(_, status)| matches!(status, PackIndexing::Complete { .. }));
+            .filter(|(_, status)| matches!(status, PackIndexingStatus::Complete { .. }));
         let packs: BTreeSet<PackId> = complete.map(|(pack, _)| *pack).collect();
         let entries = take(&mut self.complete);
         if packs.is_empty() {
             return None;
         }
         let first = self.next_flush;
-        let span = FlushNumberRange { first, last: first };
+        let span = FlushSpan { first, last: first };
         let batch = Arc::new(FlushBatch {
             entries,
             packs,
@@ -244,8 +253,8 @@ impl LocatorState {
         self.next_flush = batch.span.last + 1;
         Arc::make_mut(&mut self.runs).push(Arc::new(run));
         for pack in &batch.packs {
-            if let Some(status @ PackIndexing::Complete { .. }) = self.packs.get_mut(pack) {
-                *status = PackIndexing::Covered;
+            if let Some(status @ PackIndexingStatus::Complete { .. }) = self.packs.get_mut(pack) {
+                *status = PackIndexingStatus::Covered;
             }
         }
     }
@@ -280,10 +289,10 @@ impl LocatorState {
                 .map(|pack| pack.id)
                 .collect();
             for pack in &run.tail.packs {
-                if let Some(status @ PackIndexing::Covered) = self.packs.get_mut(&pack.id)
+                if let Some(status @ PackIndexingStatus::Covered) = self.packs.get_mut(&pack.id)
                     && !intact_packs.contains(&pack.id)
                 {
-                    *status = PackIndexing::Absent;
+                    *status = PackIndexingStatus::Absent;
                 }
             }
             self.release_damaged_runs();
@@ -293,7 +302,7 @@ impl LocatorState {
 
     /// Whether there are packs whose entries may be in this damaged run only.
     fn is_run_needed(&self, run: &SortedRun) -> bool {
-        use PackIndexing::{Absent, Filling};
+        use PackIndexingStatus::{Absent, Filling};
         run.tail.packs.iter().any(|pack| {
             let status = self.packs.get(&pack.id);
             matches!(status, Some(Absent | Filling { .. }))

@@ -8,7 +8,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use crate::signature::Signature;
 
-/// Unrecognised narinfo lines: fields from other Nix versions, such as `ChunkReuseChecker`, and
+/// Unrecognised narinfo lines: fields from other Nix versions, such as `NarProvenance`, and
 /// non-ed25519 signatures. They are kept as text and affect no decision.
 ///
 /// **Shape** `Name: value` lines, sorted and unique, at most [`Self::LEN_MAX`] bytes in total. Text formats serialise a

@@ -14,7 +14,7 @@ use crate::manifest::{Manifest, ManifestEntry};
 use crate::pack::FooterEntry;
 use crate::pack::writer::PackWriter;
 use crate::pack_id::PackId;
-use crate::record::{HEADER_LEN, ManifestRecordBody, MetadataRow, RecordHeader, RecordKind};
+use crate::record::{HEADER_LEN, ImportedManifest, MetadataRow, RecordHeader, RecordKind};
 use crate::store::inner::StoreInner;
 use crate::store::timeline::now;
 
@@ -79,7 +79,7 @@ impl<'a> RecordAppender<'a> {
         self.store.writable_index()?.reserve_space(NAR_ROW_LEN)?;
         // `timeline` corrects ages for jumps of the clock, and must know that a time was stored since the last jump.
         self.store.timeline.mark_used();
-        let imported = ManifestRecordBody {
+        let imported = ImportedManifest {
             seq: self.store.seq.next()?,
             imported_at: now(),
             manifest: &manifest.encode(),
@@ -93,7 +93,7 @@ impl<'a> RecordAppender<'a> {
     pub(crate) fn manifest_copy(
         &mut self,
         manifest: &Manifest,
-        imported: &ManifestRecordBody<'_>,
+        imported: &ImportedManifest<'_>,
     ) -> Result<NarRow> {
         let key = *manifest.nar_hash().as_bytes();
         let body = imported.encode();

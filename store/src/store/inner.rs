@@ -30,8 +30,8 @@ use crate::store::options::StoreOptions;
 use crate::store::progress::CollectionProgress;
 use crate::store::replay;
 use crate::store::sequence::SequenceAllocator;
-use crate::store::size::DiskUsageCounters;
-use crate::store::timeline::ClockHistory;
+use crate::store::size::SizeCounters;
+use crate::store::timeline::ClockTimeline;
 use crate::store_path::StorePathHash;
 
 /// The state that all handles of a [`Store`](super::Store) share.
@@ -53,7 +53,7 @@ pub(crate) struct StoreInner {
     /// Packs with needed data that had vanished when the store was opened.
     pub(super) lost_packs: u64,
     pub(super) seq: SequenceAllocator,
-    pub(crate) timeline: ClockHistory,
+    pub(crate) timeline: ClockTimeline,
     pub(super) commits: CommitQueue,
     /// The callbacks that may veto an *eviction*, the removal of a path to keep the store below its size cap.
     pub(crate) guard: OnceLock<EvictionGuard>,
@@ -64,7 +64,7 @@ pub(crate) struct StoreInner {
     /// Admits one garbage collection or verification at a time.
     pub(crate) housekeeping: Mutex<()>,
     pub(crate) collect_progress: Mutex<CollectionProgress>,
-    pub(crate) size: DiskUsageCounters,
+    pub(crate) size: SizeCounters,
     pub(crate) evicted: RecentEvictions,
     pub(crate) emergency_space: EmergencySpaceFile,
     /// Keeps other processes out until the store is dropped.

@@ -13,7 +13,7 @@ use crate::pack::PackFile;
 use crate::pack::scan::{PackRecordList, read_contents};
 use crate::pack_id::PackId;
 use crate::pack_set::PackDirectory;
-use crate::record::{ManifestRecordBody, MetadataRow, RecordKind};
+use crate::record::{ImportedManifest, MetadataRow, RecordKind};
 use crate::store::timeline::now;
 
 /// Replays lost rows into a reopened index while the store is in use, and restores the marks of `damaged` NARs.
@@ -129,7 +129,7 @@ pub(super) fn apply_rows(
                 index.apply(&row)?;
                 range = range.with(row.seq);
             }
-        } else if let Some((imported, manifest)) = ManifestRecordBody::decode_full(&body) {
+        } else if let Some((imported, manifest)) = ImportedManifest::decode_full(&body) {
             let row = NarRow::new(&manifest, &imported, pack.id, entry);
             index.put_nar(manifest.nar_hash(), row)?;
             range = range.with(imported.seq);

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Bytes on disk, kept current without querying the disk at every append to the `packs`, the store's data files.
 #[derive(Default)]
-pub(crate) struct DiskUsageCounters {
+pub(crate) struct SizeCounters {
     pub(super) packs: AtomicU64,
     /// Bytes of the indexes and the space that is set aside for a full disk, when last measured.
     pub(super) derived: AtomicU64,
@@ -16,7 +16,7 @@ pub(crate) struct DiskUsageCounters {
     pub(crate) freed_bytes: AtomicU64,
 }
 
-impl DiskUsageCounters {
+impl SizeCounters {
     /// Counts bytes just appended.
     pub(super) fn add(&self, len: u64) {
         self.packs.fetch_add(len, Ordering::Relaxed);

@@ -19,7 +19,7 @@ use crate::atomic_file::{self, DEFAULT_MODE};
 use crate::lock::Mutex;
 
 /// The history of the clock since the store was made.
-pub(crate) struct ClockHistory {
+pub(crate) struct ClockTimeline {
     file: PathBuf,
     boot: String,
     state: Mutex<ClockHistoryState>,
@@ -55,7 +55,7 @@ struct ClockSample {
     passed: u64,
 }
 
-impl ClockHistory {
+impl ClockTimeline {
     /// Loads the history saved in the store directory `dir`.
     ///
     /// If the file is missing, the clock is assumed to have been correct so far. If it is damaged, all data is new.
@@ -372,7 +372,7 @@ mod tests {
     #[test]
     fn jumps_are_known_after_a_restart_and_a_damaged_file_makes_nothing_old() {
         let dir = tempfile::tempdir().expect("a folder");
-        let timeline = ClockHistory::open(dir.path());
+        let timeline = ClockTimeline::open(dir.path());
         let mut state = timeline.state.lock();
         let passed = state.passed;
         let begun = ClockSample { shown: 7, passed };
@@ -381,12 +381,12 @@ mod tests {
         drop(state);
         timeline.save();
         let period = Duration::from_secs(DAY);
-        assert_eq!(ClockHistory::open(dir.path()).time_before(period), 0);
+        assert_eq!(ClockTimeline::open(dir.path()).time_before(period), 0);
 
         let fresh = tempfile::tempdir().expect("a folder");
-        let before = ClockHistory::open(fresh.path()).time_before(period);
+        let before = ClockTimeline::open(fresh.path()).time_before(period);
         assert!(before.abs_diff(now() - DAY) <= DRIFT_MAX);
         fs::write(fresh.path().join("timeline"), "0 {}").expect("writes");
-        assert_eq!(ClockHistory::open(fresh.path()).time_before(period), 0);
+        assert_eq!(ClockTimeline::open(fresh.path()).time_before(period), 0);
     }
 }

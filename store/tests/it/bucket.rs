@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime};
 
 use attic_store::bucket::check::{CheckStatus, ConsistencyGuarantee, check};
 use attic_store::bucket::conformance::find_violations;
-use attic_store::bucket::memory::{FaultProbabilities, InjectedFault, MemoryBucket};
+use attic_store::bucket::memory::{FaultChances, InjectedFault, MemoryBucket};
 use attic_store::bucket::{Bucket, BucketError, BucketOp};
 use bytes::Bytes;
 
@@ -191,7 +191,7 @@ type WriteResults = Vec<(String, Result<(), BucketError>)>;
 /// Writes twenty objects with distinct keys under random faults.
 async fn random_run(seed: u64) -> (WriteResults, BTreeMap<String, Bytes>) {
     let bucket = MemoryBucket::new();
-    let chances = FaultProbabilities {
+    let chances = FaultChances {
         request_lost: 100,
         response_lost: 100,
         late: 100,

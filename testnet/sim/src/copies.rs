@@ -21,7 +21,7 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-use attic_p2p::copies::{KeepReply, PromiseSearch, SearchReason};
+use attic_p2p::copies::{KeepReply, PromiseSearch, SearchGoal};
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::membership::Role;
 use attic_p2p::membership::time::UnixTime;
@@ -208,7 +208,7 @@ struct CopySimulation {
 struct PendingSearch {
     at: usize,
     build: SimulatedVersion,
-    goal: SearchReason,
+    goal: SearchGoal,
     search: PromiseSearch,
     frontiers: Vec<LogPosition>,
     /// A reply that is on its way back.

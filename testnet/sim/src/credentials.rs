@@ -5,7 +5,7 @@ use attic_p2p::ids::{CacheId, ManifestId, NodeId};
 use attic_p2p::membership::Role;
 use attic_p2p::membership::certificate::{CertIssuer, Certificate, CertificateSubject};
 use attic_p2p::membership::genesis::{ClusterGenesis, ClusterKey};
-use attic_p2p::membership::revocation::{Revocation, RevokeTarget};
+use attic_p2p::membership::revocation::{Revocation, RevocationSubject};
 use attic_p2p::membership::scopes::Scopes;
 use attic_p2p::membership::sealing::OpeningKey;
 use attic_p2p::membership::time::UnixTime;
@@ -80,7 +80,8 @@ impl ClusterCredentials {
     /// Revokes `node`, invalidating its log beyond `upto_seq`.
     pub(crate) fn revocation(&self, node: NodeId, upto_seq: u64) -> Signed<Revocation> {
         let cluster = self.genesis.cluster_id();
-        let mut revocation = Revocation::new(cluster, RevokeTarget::Node(node), UnixTime(EPOCH));
+        let mut revocation =
+            Revocation::new(cluster, RevocationSubject::Node(node), UnixTime(EPOCH));
         revocation.upto_seq = Some(upto_seq);
         Signed::new(revocation, &self.key)
     }

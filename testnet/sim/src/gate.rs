@@ -9,11 +9,11 @@ use attic_p2p::identity::Identity;
 use attic_p2p::ids::NodeId;
 use attic_p2p::membership::certificate::{Certificate, CertificateSubject};
 use attic_p2p::membership::gate::{
-    GateBackend, GateSnapshot, LocalMembership, MemberGate, RefusingSide,
+    GateBackend, GateView, LocalMembership, MemberGate, RefusingSide,
 };
 use attic_p2p::membership::genesis::ClusterGenesis;
 use attic_p2p::membership::hello::AdmissionRefusal;
-use attic_p2p::membership::revocation::{Revocation, RevocationSet, RevokeTarget};
+use attic_p2p::membership::revocation::{Revocation, RevocationSet, RevocationSubject};
 use attic_p2p::membership::sealing::{OpeningKey, SealingKey};
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::signed::Signed;
@@ -29,7 +29,7 @@ pub(crate) struct HostGate {
 
 struct GateStorage {
     now: AtomicU64,
-    view: Mutex<Arc<GateSnapshot>>,
+    view: Mutex<Arc<GateView>>,
 }
 
 /// Implements `GateBackend`.
@@ -41,7 +41,7 @@ impl HostGate {
         genesis: &ClusterGenesis,
         certificate: &Signed<Certificate>,
     ) -> HostGate {
-        let view = GateSnapshot {
+        let view = GateView {
             node: identity.node_id(),
             sealing_key: OpeningKey::from_identity(identity).sealing_key(),
             genesis: genesis.clone(),
@@ -75,7 +75,9 @@ impl HostGate {
 
     pub(crate) fn is_revoked(&self, node: NodeId) -> bool {
         let view = self.data.view();
-        view.revocations.get(RevokeTarget::Node(node)).is_some()
+        view.revocations
+            .get(RevocationSubject::Node(node))
+            .is_some()
     }
 
     /// Whether this gate, dialing, and `listener` admit each other.
@@ -93,13 +95,13 @@ impl HostGate {
 }
 
 impl GateStorage {
-    fn view(&self) -> MutexGuard<'_, Arc<GateSnapshot>> {
+    fn view(&self) -> MutexGuard<'_, Arc<GateView>> {
         self.view.lock().expect("no panic under this lock")
     }
 
     fn revoke(&self, revocations: impl Iterator<Item = Signed<Revocation>>) {
         let mut guard = self.view();
-        let mut view = GateSnapshot::clone(&guard);
+        let mut view = GateView::clone(&guard);
         for revocation in revocations {
             let inserted = view.revocations.insert(revocation, &view.genesis);
             inserted.expect("only checked ones are handed in");
@@ -113,7 +115,7 @@ impl GateBackend for SharedGateState {
         UnixTime(self.0.now.load(Ordering::Relaxed))
     }
 
-    fn view(&self) -> Arc<GateSnapshot> {
+    fn view(&self) -> Arc<GateView> {
         Arc::clone(&self.0.view())
     }
 

@@ -9,14 +9,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::thread;
 
-use attic_p2p::directory::CiRecordsToCopy;
+use attic_p2p::directory::RecordsToRepeat;
 use attic_p2p::ids::NodeId;
 use attic_p2p::log::MemoryLog;
 use attic_p2p::membership::ended_jobs::EndedJobs;
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::{
-    CacheRight, DepartureRecord, KeyGrant, NarTag, OriginalPush, PathReads, PathRemovalRecord,
-    PathTag, PromiseRecord, Record, RemovalReason, TombstoneRecord, VersionTag,
+    CacheRight, DepartureRecord, KeyGrant, NarTag, OriginalPush, PathRemovalRecord, PathTag,
+    PromiseRecord, Record, RemovalReason, TombstoneRecord, TouchRecord, VersionTag,
 };
 use attic_p2p::signed::Signed;
 use attic_p2p::time::UnixMillis;
@@ -215,7 +215,7 @@ impl AgingCluster {
                 paths.push(PathTag::of(hash));
             }
         }
-        let touch = PathReads {
+        let touch = TouchRecord {
             cache: self.credentials.cache(),
             hour: (self.now().0 / 3600) as u32,
             paths,
@@ -313,9 +313,9 @@ impl AgingCluster {
         }
     }
 
-    fn review(&self, jobs: &[NodeId]) -> (Vec<NodeId>, CiRecordsToCopy) {
+    fn review(&self, jobs: &[NodeId]) -> (Vec<NodeId>, RecordsToRepeat) {
         let admin = &self.members[ADMIN];
-        let mut repeats = CiRecordsToCopy::default();
+        let mut repeats = RecordsToRepeat::default();
         let mut inherited = jobs.to_vec();
         inherited.retain(|job| {
             admin

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::task::Poll;
 
 use attic_p2p::buffered_log::MemoryFallbackLog;
-use attic_p2p::directory::{Directory, DirectoryEvent, KeylessUnsealer};
+use attic_p2p::directory::{Directory, DirectoryChange, KeylessUnsealer};
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::NodeId;
 use attic_p2p::log::{LogStore, MemoryLog};
@@ -29,7 +29,7 @@ pub(crate) struct MemberLogs {
     /// The time that new segments carry.
     pub(crate) now: UnixTime,
     /// What the directory has reported, until a caller takes it.
-    pub(crate) changes: Vec<DirectoryEvent>,
+    pub(crate) changes: Vec<DirectoryChange>,
 }
 
 /// A deliberate bug in the handling of logs.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::NodeId;
 use attic_p2p::membership::certificate::{Certificate, CertificateSubject};
-use attic_p2p::membership::gate::{GateBackend, GateSnapshot, LocalMembership, RefusingSide};
+use attic_p2p::membership::gate::{GateBackend, GateView, LocalMembership, RefusingSide};
 use attic_p2p::membership::hello::AdmissionRefusal;
 use attic_p2p::membership::revocation::{Revocation, RevocationSet};
 use attic_p2p::membership::sealing::{OpeningKey, SealingKey};
@@ -19,11 +19,11 @@ use crate::sys::unix_time;
 
 /// Gate state that tracks only the adversary's certificate.
 #[derive(Clone)]
-pub(super) struct AdversaryGateState(watch::Sender<Arc<GateSnapshot>>);
+pub(super) struct AdversaryGateState(watch::Sender<Arc<GateView>>);
 
 impl AdversaryGateState {
     pub(super) fn new(identity: &Identity, ticket: &Ticket) -> AdversaryGateState {
-        let view = GateSnapshot {
+        let view = GateView {
             node: identity.node_id(),
             sealing_key: OpeningKey::from_identity(identity).sealing_key(),
             genesis: ticket.genesis().clone(),
@@ -57,7 +57,7 @@ impl GateBackend for AdversaryGateState {
         UnixTime(unix_time().as_secs())
     }
 
-    fn view(&self) -> Arc<GateSnapshot> {
+    fn view(&self) -> Arc<GateView> {
         Arc::clone(&self.0.borrow())
     }
 

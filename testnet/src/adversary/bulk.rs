@@ -8,8 +8,8 @@ use attic_p2p::bulk::{BulkError, BulkReceiver, BulkSender, BulkStream};
 use attic_p2p::ids::{ClusterId, ManifestId, NodeId};
 use attic_p2p::network::NetworkHandle;
 use attic_p2p::wire::{
-    CREDIT_WINDOW, ChunkRange, ChunkedNarId, Frame, NarLayout, PROTOCOL, SectionAvailability,
-    StreamHello, WireDecoder,
+    CREDIT_WINDOW, ChunkRange, ChunkedNarId, Frame, HeldSections, NarLayout, PROTOCOL, StreamHello,
+    WireDecoder,
 };
 use attic_store::manifest::Manifest;
 use bytes::{Bytes, BytesMut};
@@ -54,8 +54,8 @@ impl MaliciousBulkServer {
                 Frame::HaveQuery { req, .. } => {
                     // Wrong chunks would get it banned, which wrong pulls must not.
                     let have = match self.mode {
-                        AdversaryMode::WrongPulls => SectionAvailability::Nothing,
-                        _ => SectionAvailability::Complete,
+                        AdversaryMode::WrongPulls => HeldSections::Nothing,
+                        _ => HeldSections::Complete,
                     };
                     frames.send(Frame::Have { req, have }).await?;
                 }

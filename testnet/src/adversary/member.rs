@@ -5,7 +5,7 @@ use std::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_p2p::directory::{DirectoryEvent, KeylessUnsealer};
+use attic_p2p::directory::{DirectoryChange, KeylessUnsealer};
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::NodeId;
 use attic_p2p::log::MemoryLog;
@@ -218,9 +218,9 @@ impl AdversaryMember {
     }
 
     /// Claims to hold the NAR of every changed path.
-    fn claim_changed_nars(&self, changes: &[DirectoryEvent]) -> Option<ReplicaEvent> {
+    fn claim_changed_nars(&self, changes: &[DirectoryChange]) -> Option<ReplicaEvent> {
         let tags = changes.iter().filter_map(|change| {
-            let DirectoryEvent::Path { cache, hash } = change else {
+            let DirectoryChange::Path { cache, hash } = change else {
                 return None;
             };
             let directory = self.replica.directory();

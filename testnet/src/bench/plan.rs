@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use attic_p2p::collector::{
-    ClockReadings, CollectionPlan, ListedPack, PlanInput, RecordLiveness, ReferenceIndex,
+    ClockReadings, CollectionPlan, ListedPack, PackReferenceIndex, PlanInput, RecordLiveness,
     SafetyLimits,
 };
 use attic_p2p::directory::{Directory, KeylessUnsealer};
@@ -104,7 +104,7 @@ pub(super) fn plan() -> Vec<ResultRow> {
     progress("see which packs go");
     let finish = measure("which packs go, of a million paths with twenty million references");
     let pack = |number: u128| PackId::from_bytes((number + 1).to_be_bytes());
-    let mut references = ReferenceIndex::default();
+    let mut references = PackReferenceIndex::default();
     for (number, dot) in (0u128..).zip(&dots) {
         let packs = (0..NEEDED).map(|next| (pack((number * 7 + next * 31) % PACKS), 50_000));
         let reference = PackReference {

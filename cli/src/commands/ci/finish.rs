@@ -24,7 +24,7 @@ use crate::ui::Ui;
 use crate::unattended::job::CiJob;
 use crate::unattended::job::dir::JobDir;
 use crate::unattended::run::PushTimeLimits;
-use crate::unattended::runner::CiJobId;
+use crate::unattended::runner::JobIdentity;
 use crate::unattended::unhooked::MissedBuildFinder;
 
 /// `results` are further paths to push. Clean-up goes on after a failed push, which is recorded for a repeated call.
@@ -34,7 +34,7 @@ pub(super) async fn run(
     limit: Option<DurationArg>,
     results: &[PathBuf],
 ) -> Result<()> {
-    let identity = CiJobId::find();
+    let identity = JobIdentity::find();
     let job = match dir.job()? {
         Some(job) if identity.may_finish(&job.identity) => job,
         other => return explain_no_job(ui, dir, &identity, other.is_some()),
@@ -74,7 +74,7 @@ pub(super) async fn run(
 }
 
 /// Explains why there is no job to finish. `has_other` says that a different job is running on the machine.
-fn explain_no_job(ui: &Ui, dir: &JobDir, identity: &CiJobId, has_other: bool) -> Result<()> {
+fn explain_no_job(ui: &Ui, dir: &JobDir, identity: &JobIdentity, has_other: bool) -> Result<()> {
     let is_of_other_user = JobDir::all().iter().any(|other| {
         let job = other.job().ok().flatten();
         job.is_some_and(|job| identity.may_finish(&job.identity))

@@ -30,7 +30,7 @@ use crate::ui::{Ui, unix_now};
 use crate::unattended::job::CiJob;
 use crate::unattended::job::dir::JobDir;
 use crate::unattended::run::PerRunQueues;
-use crate::unattended::runner::CiJobId;
+use crate::unattended::runner::JobIdentity;
 
 pub(super) async fn run(context: &Context, dir: &JobDir, args: &CiStartArgs) -> Result<()> {
     let ui = &context.ui;
@@ -70,7 +70,7 @@ pub(super) async fn run(context: &Context, dir: &JobDir, args: &CiStartArgs) -> 
         audience,
         endpoint,
         url: None,
-        identity: CiJobId::find(),
+        identity: JobIdentity::find(),
         mark: None,
         run: run.queue.dir().to_owned(),
         is_read_only: false,
@@ -128,7 +128,7 @@ async fn register_job(ui: &Ui, store: &LocalStore, job: &mut CiJob) -> Result<()
 }
 
 /// Whether the earlier job is over. Its processes may survive a kill, as they are outside the job's process group.
-fn has_ended(earlier: &CiJob, next: &CiJobId) -> bool {
+fn has_ended(earlier: &CiJob, next: &JobIdentity) -> bool {
     let started = earlier.mark.map(|mark| mark.time);
     let is_old = started.is_some_and(|time| unix_now().saturating_sub(time) > JOB_AGE_MAX);
     let has_process = earlier.pusher().is_running() || earlier.node().is_running();

@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use attic_node_core::api::inspect::PathKeepReasons;
+use attic_node_core::api::inspect::PathLifetime;
 use attic_node_core::api::{CopyShortageCause, GcRequest, InviteRequest, RemoveRequest, Role};
 use attic_node_core::config::data_dir::DataDir;
 use attic_store::{CacheName, StorePath};
@@ -109,7 +109,7 @@ impl DemoMember {
     }
 
     /// `None` if the cache does not have the path.
-    pub(super) async fn lifetime(&self, path: &StorePath) -> Result<Option<PathKeepReasons>> {
+    pub(super) async fn lifetime(&self, path: &StorePath) -> Result<Option<PathLifetime>> {
         let details = self.client.path_details(&self.cache, path.hash()).await?;
         Ok(details.map(|details| details.lifetime))
     }

@@ -20,14 +20,14 @@ use crate::nix::settings::NixSettings;
 use crate::steps::private_builds::{AutoPushToOtherCache, warn_of_shared_builds};
 
 /// A task that tells the service's node which builds are reserved, so that the service does not push them.
-pub(super) struct PrivateBuildNotifier {
+pub(super) struct BuildReserver {
     /// Receives the derivation of each build that begins.
     pub(super) begun: UnboundedSender<String>,
     stop: oneshot::Sender<()>,
     task: JoinHandle<()>,
 }
 
-impl PrivateBuildNotifier {
+impl BuildReserver {
     /// Warns if the builds would still become public. Returns `None` if nothing else would push them.
     pub(super) async fn start(context: &Context, cache: &CacheName) -> Option<Self> {
         warn_of_shared_builds(context, cache).await;

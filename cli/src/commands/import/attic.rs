@@ -19,7 +19,7 @@ use crate::import::attic::{AtticCache, AtticSource, AtticStorage};
 
 /// Imports each cache in turn. Failing to create one cache does not affect the others.
 pub(super) async fn run(context: &Context, args: ImportAtticArgs) -> Result<()> {
-    let mut import = ImportRun::new(context, args.how)?;
+    let mut import = ImportRun::new(context, args.options)?;
     let open = move || -> Result<_> {
         let attic = AtticSource::open(&args.database, AtticStorage::open(&args.storage)?)?;
         let (caches, unusable) = attic.caches()?;
@@ -83,7 +83,7 @@ impl ImportRun<'_> {
         self.begin_cache(&cache.name, target.label(), objects.len() as u64)?;
         let destination = CacheImportJob {
             cache: cache.name.clone(),
-            exists: target != TargetCacheState::New || !self.how.dry_run,
+            exists: target != TargetCacheState::New || !self.options.dry_run,
             // A public cache gets only paths that were public in attic.
             may_disclose: false,
             store_dir: cache.store_dir.clone(),
@@ -96,7 +96,7 @@ impl ImportRun<'_> {
             let read = move || source.paths(&attic_cache, &group);
             let (found, nars) = spawn_blocking(read).await??;
             self.import_paths(&destination, found).await?;
-            if !self.how.dry_run {
+            if !self.options.dry_run {
                 // attic's clients remember each NAR's URL and compression, so the node must go on serving that form.
                 self.client.record_attic_nars(&cache.name, &nars).await?;
             }

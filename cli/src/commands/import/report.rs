@@ -12,7 +12,7 @@ use crate::ui::Ui;
 
 pub(super) struct ImportReport<'a> {
     ui: &'a Ui,
-    how: ImportOptions,
+    options: ImportOptions,
     /// Paths imported, or that would be in a dry run.
     pub(super) imported: u64,
     /// Paths that the source has, in the caches that were begun so far.
@@ -26,10 +26,10 @@ pub(super) struct ImportReport<'a> {
 }
 
 impl<'a> ImportReport<'a> {
-    pub(super) fn new(ui: &'a Ui, how: ImportOptions) -> ImportReport<'a> {
+    pub(super) fn new(ui: &'a Ui, options: ImportOptions) -> ImportReport<'a> {
         ImportReport {
             ui,
-            how,
+            options,
             imported: 0,
             source_paths: 0,
             cached: 0,
@@ -46,13 +46,13 @@ impl<'a> ImportReport<'a> {
         paths: u64,
     ) -> Result<()> {
         self.source_paths += paths;
-        if self.how.json {
+        if self.options.json {
             return self.ui.json(&json!({
                 "event": "cache", "cache": cache, "status": status, "paths": paths,
             }));
         }
         let paths = count(paths, "path");
-        let verb = if self.how.dry_run {
+        let verb = if self.options.dry_run {
             "Would import"
         } else {
             "Importing"
@@ -71,7 +71,7 @@ impl<'a> ImportReport<'a> {
     /// Reports, in a dry run, a path that the cache is missing. `failure` says why it could not be imported.
     pub(super) fn explain(&mut self, info: &PathInfo, failure: Option<String>) -> Result<()> {
         let status = if failure.is_some() { "fail" } else { "import" };
-        print_dry_run_line(self.ui, self.how.json, info, status, failure.as_deref())?;
+        print_dry_run_line(self.ui, self.options.json, info, status, failure.as_deref())?;
         match failure {
             Some(reason) => self.failed.push((info.path.to_string(), reason)),
             None => self.imported += 1,
@@ -81,10 +81,10 @@ impl<'a> ImportReport<'a> {
 
     pub(super) fn count_removed(&mut self, paths: &[LocalPath]) -> Result<()> {
         self.removed += paths.len() as u64;
-        if self.how.dry_run || self.how.json {
+        if self.options.dry_run || self.options.json {
             for path in paths {
                 let reason = Some("removed or quarantined");
-                print_dry_run_line(self.ui, self.how.json, &path.info, "skip", reason)?;
+                print_dry_run_line(self.ui, self.options.json, &path.info, "skip", reason)?;
             }
         }
         Ok(())
@@ -95,7 +95,7 @@ impl<'a> ImportReport<'a> {
         let imported = self.imported;
         let cached = self.cached;
         let failed = self.failed;
-        if self.how.json {
+        if self.options.json {
             ui.json(&json!({
                 "event": "done", "imported": imported, "cached": cached, "failed": failed.len(),
                 "removed": self.removed,
@@ -115,7 +115,7 @@ impl<'a> ImportReport<'a> {
             let message = format!("{} of {total} not imported", failed.len());
             return Err(CliError::Incomplete(message));
         }
-        match self.how {
+        match self.options {
             ImportOptions { json: true, .. } => {}
             ImportOptions { dry_run: true, .. } => ui.note(format_args!(
                 "{} to import, {cached} already there; nothing was imported",

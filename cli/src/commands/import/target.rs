@@ -52,7 +52,7 @@ impl ImportRun<'_> {
             }
         };
         if target != TargetCacheState::Existing {
-            if !self.how.dry_run {
+            if !self.options.dry_run {
                 self.set_up(cache, target, &settings).await?;
             }
             self.print_settings(cache, &settings);
@@ -180,7 +180,7 @@ impl ImportRun<'_> {
 
     fn print_settings(&self, cache: &AtticCache, settings: &CachePatch) {
         let AtticCache { name, priority, .. } = cache;
-        let verb = if self.how.dry_run {
+        let verb = if self.options.dry_run {
             "would get"
         } else {
             "gets"

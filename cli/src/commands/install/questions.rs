@@ -1,7 +1,7 @@
 //! The questions of `install`: whether to share the Nix store with the cluster's members, and whether Nix should trust
 //! caches that are added later (`follows`). They come before the first change, so Ctrl-C leaves nothing behind.
 
-use attic_node_core::api::sharing::OwnStoreStatus;
+use attic_node_core::api::sharing::StoreOfferStatus;
 use attic_node_core::config::data_dir::DataDir;
 use attic_node_core::nix_store::saved_sharing_status;
 
@@ -37,7 +37,7 @@ pub(super) async fn ask(
 
 /// Predicts the sharing status that the node will have once it runs and has joined, which decides what is asked. Local
 /// builds can be shared only if the node may write their cache and gets its signing key.
-async fn expected_offer(service: &Context, ticket: Option<&str>) -> Result<OwnStoreStatus> {
+async fn expected_offer(service: &Context, ticket: Option<&str>) -> Result<StoreOfferStatus> {
     let config = service.config()?.nix_store;
     let mut offer = if let Ok(client) = service.client()
         && let Ok(status) = client.sharing().await

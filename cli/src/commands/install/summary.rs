@@ -2,7 +2,7 @@
 
 use attic_node_core::api::cluster::CopyPolicy;
 use attic_node_core::api::inspect::ReadableCache;
-use attic_node_core::api::sharing::{OwnStoreStatus, ShareState};
+use attic_node_core::api::sharing::{ShareState, StoreOfferStatus};
 
 use crate::context::Context;
 use crate::exit::Result;
@@ -56,7 +56,7 @@ fn fetch_line(cache: &ReadableCache) -> String {
     format!("fetches from \"{}\", whose paths {expiry}", cache.view.name)
 }
 
-fn sharing_line(offer: &OwnStoreStatus) -> &'static str {
+fn sharing_line(offer: &StoreOfferStatus) -> &'static str {
     match offer.state {
         ShareState::Undecided | ShareState::Off => "does not share its Nix store (--share-store)",
         ShareState::Paused { .. } | ShareState::PausedByHook => {

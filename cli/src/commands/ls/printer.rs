@@ -11,7 +11,7 @@ use crate::exit::Result;
 use crate::format::{bytes, date, elapsed, suffix};
 use crate::show::path_details::holders_text;
 use crate::show::pushers;
-use crate::ui::screen::{TerminalSize, shorten};
+use crate::ui::terminal_size::{TerminalSize, shorten};
 use crate::ui::{Ui, unix_now};
 
 pub(super) struct ListingPrinter<'a> {

@@ -12,10 +12,10 @@ use crate::client::Endpoint;
 use crate::exit::{CliError, Result};
 use crate::format::{bytes, count, suffix};
 use crate::push::PlannedPush;
-use crate::push::plan::{DecisionCounts, PlannedPushPath, SendDecision};
+use crate::push::plan::{DecisionTally, PlannedPushPath, SendDecision};
 use crate::sending::print_dry_run_line;
 use crate::ui::Ui;
-use crate::ui::screen::width;
+use crate::ui::terminal_size::width;
 
 /// Warns if the paths or their build logs would stay on this node, and reach no other member of the cluster.
 pub(super) fn warn_if_not_shared(ui: &Ui, plan: &PlannedPush, args: &PushArgs) {
@@ -33,7 +33,7 @@ pub(super) fn print_plan(
     ui: &Ui,
     args: &PushArgs,
     endpoint: &Endpoint,
-    tally: DecisionCounts,
+    tally: DecisionTally,
 ) -> Result<()> {
     let cache = &args.cache;
     let cached = tally.cached;
@@ -81,7 +81,7 @@ pub(super) fn print_dry_run(
     for (info, reason) in excluded {
         print_dry_run_line(ui, args.json, info, "skip", Some(reason))?;
     }
-    let tally = DecisionCounts::from_plan(plan);
+    let tally = DecisionTally::from_plan(plan);
     let paths = count(tally.send, "path");
     let skipped = tally.cached + tally.upstream + excluded.len() as u64;
     let summary = format!("{paths} to push, {skipped} to skip; nothing was pushed");
@@ -109,7 +109,7 @@ fn describe(decision: &SendDecision, cache: &CacheName) -> (&'static str, String
 pub(super) fn print_result(
     ui: &Ui,
     args: &PushArgs,
-    tally: DecisionCounts,
+    tally: DecisionTally,
     failed: &[(StorePath, String)],
     unusable: &UnusableArguments,
     summary: Option<String>,

@@ -3,7 +3,7 @@
 use attic_node_core::api::inspect::Problem;
 
 use crate::doctor::describe;
-use crate::ui::screen::TerminalSize;
+use crate::ui::terminal_size::TerminalSize;
 
 pub(super) struct StatusScreen<'a> {
     pub(super) headline: String,
@@ -88,7 +88,7 @@ mod tests {
     use attic_node_core::api::inspect::Severity::Warning;
 
     use super::*;
-    use crate::ui::screen::width;
+    use crate::ui::terminal_size::width;
 
     #[test]
     fn headline_and_first_hint_stay_in_view_however_much_is_wrong() {

@@ -10,7 +10,7 @@ use std::io::{BufReader, Read};
 use std::path::{Component, Path, PathBuf};
 
 use attic_node_core::objects::ReadOnlyBucket;
-use attic_node_core::sys::decode::CompressionFormat;
+use attic_node_core::sys::decode::ContentEncoding;
 use attic_store::narinfo::Compression;
 use serde::Deserialize;
 
@@ -27,7 +27,7 @@ pub(crate) enum AtticStorage {
 pub(super) struct StoredChunk {
     /// The file, as attic calls it.
     pub(super) name: String,
-    pub(super) encoding: CompressionFormat,
+    pub(super) encoding: ContentEncoding,
     /// Only used with directory storage.
     path: PathBuf,
 }

@@ -8,7 +8,7 @@ use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 
 use super::world::{CONF, FakeMachine, NETRC, STORE};
-use crate::machine::build_hook::BuildOnceSetup;
+use crate::machine::build_hook::BuildHookSetup;
 use crate::machine::caches::NodeCaches;
 use crate::machine::hook::HookState;
 use crate::machine::netrc::NetrcLogin;
@@ -81,11 +81,11 @@ impl SetupCommand {
                 }
             }
             (Self::BuildOnce { is_on: false, .. }, _) => {
-                desired.build_hook = BuildOnceSetup::default()
+                desired.build_hook = BuildHookSetup::default()
             }
             (Self::BuildOnce { has_variable, .. }, _) => {
                 let hook = HookState::running("build".to_owned());
-                desired.build_hook = BuildOnceSetup { hook, has_variable };
+                desired.build_hook = BuildHookSetup { hook, has_variable };
             }
             (Self::StartJob(index), _) => {
                 desired.job_caches = job_caches(index);

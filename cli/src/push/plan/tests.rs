@@ -4,7 +4,7 @@ use attic_node_core::api::PushPlanReply;
 use attic_store::signature::SecretKey;
 use attic_store::store_path::StoreDir;
 
-use super::{DecisionCounts, PlannedPushPath, SendDecision, decide};
+use super::{DecisionTally, PlannedPushPath, SendDecision, decide};
 use crate::fixtures;
 use crate::nix::{Closure, LocalPath};
 
@@ -141,13 +141,13 @@ fn every_path_gets_a_decision_and_is_counted() {
     let mut paths = [1, 2, 3, 200, 100].map(path);
     paths[2] = signed(3, &upstream, None);
     let plan = plan(&paths, &session, false);
-    let expected = DecisionCounts {
+    let expected = DecisionTally {
         send: 1,
         cached: 2,
         upstream: 1,
         too_large: 1,
     };
-    assert_eq!(DecisionCounts::from_plan(&plan), expected);
+    assert_eq!(DecisionTally::from_plan(&plan), expected);
     assert_eq!(
         plan[3].decision,
         SendDecision::TooLarge { nar_size_max: 1100 }

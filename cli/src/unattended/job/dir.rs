@@ -14,7 +14,7 @@ use crate::machine::conf::sudo_user;
 use crate::machine::service::home_of;
 use crate::queue::backlog::KEPT_MAX;
 use crate::unattended::run::state_home;
-use crate::unattended::runner::CiJobId;
+use crate::unattended::runner::JobIdentity;
 
 /// A directory of jobs. Root has one, and so does a user who owns the Nix store and therefore needs no sudo.
 #[derive(Clone, Default, PartialEq, Eq)]
@@ -54,7 +54,7 @@ impl JobDir {
     }
 
     /// Records why a job has not pushed everything, for each later `ci finish` of it. `None` clears the record.
-    pub(crate) fn set_failure(&self, job: &CiJobId, reason: Option<&str>) -> Result<()> {
+    pub(crate) fn set_failure(&self, job: &JobIdentity, reason: Option<&str>) -> Result<()> {
         let file = self.failure_file(job);
         let Some(reason) = reason else {
             let _ = fs::remove_file(file);
@@ -63,11 +63,11 @@ impl JobDir {
         files::write(&file, reason.as_bytes(), 0o600).map_err(CliError::file("write", &file))
     }
 
-    pub(crate) fn failure(&self, job: &CiJobId) -> Option<String> {
+    pub(crate) fn failure(&self, job: &JobIdentity) -> Option<String> {
         fs::read_to_string(self.failure_file(job)).ok()
     }
 
-    fn failure_file(&self, job: &CiJobId) -> PathBuf {
+    fn failure_file(&self, job: &JobIdentity) -> PathBuf {
         let name = blake3::hash(job.job.as_bytes()).to_hex();
         self.0.join("failed").join(&name[..32])
     }

@@ -15,7 +15,7 @@ use crate::nix_conf::node_url;
 use crate::ui::Ui;
 use crate::unattended::job::dir::JobDir;
 use crate::unattended::job::{CiJob, is_readable};
-use crate::unattended::runner::CiJobId;
+use crate::unattended::runner::JobIdentity;
 
 impl CiJob {
     pub(crate) fn context(&self, ui: &Ui) -> Context {
@@ -55,7 +55,7 @@ impl CiJob {
 
 /// The parts of a node that a command needs. Without the admin token, these need different addresses.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum RequiredNodeApi {
+pub(crate) enum RequiredAccess {
     Status,
     Caches,
     /// Changes to a cache. The machine's own node is preferred, and a given token is never replaced.
@@ -64,20 +64,20 @@ pub(crate) enum RequiredNodeApi {
 
 /// Redirects `given` to the CI job's node if the command is a step of that job, or if no other node runs. Options that
 /// select a node always win.
-pub(crate) async fn for_ci_job(given: Context, access: RequiredNodeApi) -> Context {
+pub(crate) async fn for_ci_job(given: Context, access: RequiredAccess) -> Context {
     let args = given.global_args();
     if args.endpoint.is_some() || args.data_dir.is_some() || args.config.is_some() {
         return given;
     }
-    if access == RequiredNodeApi::Changes && given.has_named_token() {
+    if access == RequiredAccess::Changes && given.has_named_token() {
         return given;
     }
     let Some(job) = JobDir::all().iter().find_map(|dir| dir.job().ok()?) else {
         return given;
     };
-    let is_step = !job.identity.job.is_empty() && job.identity.job == CiJobId::find().job;
+    let is_step = !job.identity.job.is_empty() && job.identity.job == JobIdentity::find().job;
     // A command outside the job, or one that changes a cache, stays with the machine's own node if that responds.
-    if (!is_step || access == RequiredNodeApi::Changes)
+    if (!is_step || access == RequiredAccess::Changes)
         && let Ok(client) = given.client()
         && client.with_retries(RetryPolicy::NONE).about().await.is_ok()
     {
@@ -92,8 +92,8 @@ pub(crate) async fn for_ci_job(given: Context, access: RequiredNodeApi) -> Conte
         // A data directory that does not exist keeps the client from using the token of this or another node.
         args.data_dir = Some(job.file("no-data"));
         args.endpoint = match access {
-            RequiredNodeApi::Status => Some(format!("unix:{}", job.file(GUEST_SOCKET).display())),
-            RequiredNodeApi::Caches | RequiredNodeApi::Changes => {
+            RequiredAccess::Status => Some(format!("unix:{}", job.file(GUEST_SOCKET).display())),
+            RequiredAccess::Caches | RequiredAccess::Changes => {
                 job.url.as_deref().map(|url| node_url(url).to_owned())
             }
         };

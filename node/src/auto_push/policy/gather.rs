@@ -15,7 +15,7 @@ use crate::api::quarantine::Quarantine;
 use crate::auto_push::policy::attributes::{
     PathAttributes, PathKind, PathPrivacy, PushOptions, PushTrigger, QuarantineMatch,
 };
-use crate::auto_push::policy::inputs::{GatheredPath, InputGraph};
+use crate::auto_push::policy::inputs::{BuildInput, InputGraph};
 use crate::auto_push::policy::kind::PathClassifier;
 use crate::auto_push::policy::rules::{PushDecision, decide};
 use crate::auto_push::queue::QueueEntry;
@@ -71,7 +71,7 @@ impl AttributeGatherer {
     }
 
     /// The paths to look up at the node. The list is empty once all inputs are found.
-    pub fn next_round(&self) -> &[GatheredPath] {
+    pub fn next_round(&self) -> &[BuildInput] {
         &self.inputs.paths[self.next_round.clone()]
     }
 
@@ -160,7 +160,7 @@ impl AttributeGatherer {
         let derivations = closure
             .iter()
             .filter(|path| path.attributes.stays_with_shell() && path.attributes.is_queued)
-            .flat_map(GatheredPath::derivations)
+            .flat_map(BuildInput::derivations)
             .filter(|derivation| store.location(derivation).exists());
         let named = classifier.named_by_shells(derivations.cloned().collect())?;
         for path in closure {

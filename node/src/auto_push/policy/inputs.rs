@@ -17,7 +17,7 @@ use attic_store::nix_store_reader::{NixStoreReader, ValidPath};
 
 /// A path of a push, or one that it was made with.
 #[derive(Debug)]
-pub struct GatheredPath {
+pub struct BuildInput {
     /// The path.
     pub path: StorePath,
     /// `None` if the contents that were used are unknown, since Nix has deleted or replaced them.
@@ -36,7 +36,7 @@ pub struct GatheredPath {
 #[derive(Debug, Default)]
 pub struct InputGraph {
     /// The paths, which refer to each other by index. Those of the push come first, in their order.
-    pub paths: Vec<GatheredPath>,
+    pub paths: Vec<BuildInput>,
     /// The index of each path, by the path and by whether its contents are known. A path occurs twice if Nix has
     /// replaced it: with its present contents, and with the unknown ones that an earlier build has used.
     indices: BTreeMap<(StorePath, bool), usize>,
@@ -48,7 +48,7 @@ pub struct InputGraph {
     pub(super) saved_inputs: BTreeMap<StorePath, DirectInputs>,
 }
 
-impl GatheredPath {
+impl BuildInput {
     /// The NAR hash. Unknown contents get one that no NAR has, so that they are never taken for any known version.
     pub fn nar_hash(&self) -> NarHash {
         let valid = self.valid.as_ref();
@@ -109,8 +109,8 @@ impl InputGraph {
     ) -> Result<Range<usize>, S::Error> {
         let next_round_start = self.paths.len();
         let is_unpublished =
-            |input: &GatheredPath| input.valid.is_some() && !input.attributes.is_published;
-        let is_followed_at_once = |input: &GatheredPath| {
+            |input: &BuildInput| input.valid.is_some() && !input.attributes.is_published;
+        let is_followed_at_once = |input: &BuildInput| {
             let prefers_local_build = || {
                 input
                     .derivation_text(store)
@@ -249,7 +249,7 @@ impl InputGraph {
     ) -> usize {
         let key = (path.clone(), valid.is_some());
         *self.indices.entry(key).or_insert_with(|| {
-            self.paths.push(GatheredPath {
+            self.paths.push(BuildInput {
                 attributes: PathAttributes::default(),
                 are_inputs_known: false,
                 derivation: None,

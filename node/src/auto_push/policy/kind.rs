@@ -10,7 +10,7 @@ use std::{fs, io};
 use attic_store::{PathInfo, StorePath};
 
 use crate::auto_push::policy::attributes::{NoPackageReason, PathAttributes, PathKind};
-use crate::auto_push::policy::inputs::{GatheredPath, InputGraph};
+use crate::auto_push::policy::inputs::{BuildInput, InputGraph};
 use crate::auto_push::policy::package::{PackageDetector, is_directory};
 use attic_store::derivation::{fixed_output_path, inputs, is_shell, prefers_local};
 use attic_store::nix_store_reader::{NixStoreReader, ValidPath};
@@ -36,7 +36,7 @@ impl<'a, S: NixStoreReader> PathClassifier<'a, S> {
     }
 
     /// Sets the kind of a path, and the attributes that depend on its files. `valid` is its entry in Nix's database.
-    pub(super) fn classify(&mut self, input: &mut GatheredPath) {
+    pub(super) fn classify(&mut self, input: &mut BuildInput) {
         let drv = input.derivation_text(self.store);
         let valid = input.valid.as_deref();
         let is_text = match valid {

@@ -10,7 +10,7 @@ use attic_p2p::ids::CacheId;
 use crate::api::path_filter::{QueuePushTarget, UpstreamKeys};
 use crate::auto_push::policy::attributes::{PathPrivacy, PushOptions, PushTrigger};
 use crate::auto_push::policy::gather::{AttributeGatherer, PathCacheStatus};
-use crate::auto_push::policy::inputs::{GatheredPath, InputGraph};
+use crate::auto_push::policy::inputs::{BuildInput, InputGraph};
 use crate::auto_push::policy::rules::{PushAction, PushDecision};
 use crate::auto_push::queue::TARGET_FILE;
 use crate::auto_push::queue::reservations::ExecReservations;
@@ -68,7 +68,7 @@ impl BuildEvaluator<'_> {
     }
 
     /// Finds whether an input is private, quarantined or *published*: in a public cache, or signed by an external one.
-    fn look_up(&self, input: &GatheredPath, upstream: &UpstreamKeys) -> PathCacheStatus {
+    fn look_up(&self, input: &BuildInput, upstream: &UpstreamKeys) -> PathCacheStatus {
         // The lookups need an id, which only a cache of the cluster has. The default status keeps no build back.
         let Some(id) = self.cache.settings.shared_as else {
             return PathCacheStatus::default();
@@ -84,7 +84,7 @@ impl BuildEvaluator<'_> {
     }
 
     /// An input is private if its *audience* (those who may see it) excludes the readers of the cache `id`.
-    fn privacy_of(&self, id: CacheId, input: &GatheredPath) -> PathPrivacy {
+    fn privacy_of(&self, id: CacheId, input: &BuildInput) -> PathPrivacy {
         // A push to a private cache publishes nothing, so private inputs do not matter there.
         if self.route == DeliveryRoute::Queue && !self.cache.settings.public {
             return PathPrivacy::Public;

@@ -51,7 +51,7 @@ mod tests {
     use attic_store::{NarHash, PathInfo, SecretKey, StorePath};
 
     use super::*;
-    use crate::auto_push::queue::hold_back::HoldBackStatus;
+    use crate::auto_push::queue::hold_back::HoldBackReason;
     use attic_store::nix_store_reader::PathRegistration;
 
     #[test]
@@ -72,7 +72,7 @@ mod tests {
             ..QueueEntry::new(0)
         };
         let held = QueueEntry {
-            hold: Some(HoldBackStatus {
+            hold: Some(HoldBackReason {
                 cause: HoldBackCause::Quarantined,
                 is_own: true,
             }),

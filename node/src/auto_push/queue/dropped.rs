@@ -11,27 +11,31 @@ use std::path::Path;
 
 use attic_store::{StorePath, StorePathHash};
 
-use crate::api::own_builds::DroppedCounts;
+use crate::api::own_builds::DroppedBuildCounts;
 use crate::auto_push::queue::daily_files::{self, DAY, DAYS_KEPT};
 
-/// The fields of [`DroppedCounts`], with their bytes in the files.
+/// The fields of [`DroppedBuildCounts`], with their bytes in the files.
 #[derive(Clone, Copy, Debug)]
 #[repr(u8)]
-pub enum DropCause {
-    /// See [`DroppedCounts::collected`].
+pub enum BuildDropCause {
+    /// See [`DroppedBuildCounts::collected`].
     Collected = b'c',
-    /// See [`DroppedCounts::too_old`].
+    /// See [`DroppedBuildCounts::too_old`].
     TooOld = b'o',
-    /// See [`DroppedCounts::queue_full`].
+    /// See [`DroppedBuildCounts::queue_full`].
     QueueFull = b'f',
-    /// See [`DroppedCounts::reserved`]. Only version 0.5.0 counts them this way.
+    /// See [`DroppedBuildCounts::reserved`]. Only version 0.5.0 counts them this way.
     Reserved = b'r',
 }
 
 /// Reads the counts of a queue. Deletes those that are too old, and the reserved builds that have
 /// reached a private cache.
-pub fn read(queue: &Path, now: u64, is_private: impl Fn(&StorePathHash) -> bool) -> DroppedCounts {
-    let mut dropped = DroppedCounts::default();
+pub fn read(
+    queue: &Path,
+    now: u64,
+    is_private: impl Fn(&StorePathHash) -> bool,
+) -> DroppedBuildCounts {
+    let mut dropped = DroppedBuildCounts::default();
     let reserved = fs::read_dir(queue.join(DIR).join(RESERVED));
     for file in reserved.into_iter().flatten().flatten() {
         let modified_at = file.metadata().map(|file| file.mtime());
@@ -45,13 +49,14 @@ pub fn read(queue: &Path, now: u64, is_private: impl Fn(&StorePathHash) -> bool)
     }
     for file in daily_files::prune_and_list(&queue.join(DIR), now) {
         let marks = fs::read(file).unwrap_or_default();
-        let count =
-            |cause: DropCause| marks.iter().filter(|mark| **mark == cause as u8).count() as u64;
-        dropped.collected += count(DropCause::Collected);
-        dropped.too_old += count(DropCause::TooOld);
-        dropped.queue_full += count(DropCause::QueueFull);
+        let count = |cause: BuildDropCause| {
+            marks.iter().filter(|mark| **mark == cause as u8).count() as u64
+        };
+        dropped.collected += count(BuildDropCause::Collected);
+        dropped.too_old += count(BuildDropCause::TooOld);
+        dropped.queue_full += count(BuildDropCause::QueueFull);
         dropped.queue_full += marks.iter().filter(|mark| **mark == 0).count() as u64;
-        dropped.reserved += count(DropCause::Reserved);
+        dropped.reserved += count(BuildDropCause::Reserved);
     }
     dropped
 }
@@ -64,7 +69,7 @@ pub fn add_reserved(queue: &Path, build: &StorePath) -> io::Result<()> {
 }
 
 /// Adds `builds` dropped builds to today's count.
-pub fn add(queue: &Path, cause: DropCause, builds: usize, now: u64) -> io::Result<()> {
+pub fn add(queue: &Path, cause: BuildDropCause, builds: usize, now: u64) -> io::Result<()> {
     if builds == 0 {
         return Ok(());
     }
@@ -90,9 +95,9 @@ mod tests {
     fn a_dropped_build_is_counted_for_a_week() {
         let queue = tempfile::tempdir().unwrap();
         let queue = queue.path();
-        add(queue, DropCause::Collected, 2, 100 * DAY + DAY - 1).unwrap();
-        add(queue, DropCause::QueueFull, 1, 103 * DAY).unwrap();
-        add(queue, DropCause::TooOld, 3, 103 * DAY).unwrap();
+        add(queue, BuildDropCause::Collected, 2, 100 * DAY + DAY - 1).unwrap();
+        add(queue, BuildDropCause::QueueFull, 1, 103 * DAY).unwrap();
+        add(queue, BuildDropCause::TooOld, 3, 103 * DAY).unwrap();
         let counts = |day| {
             let dropped = read(queue, day * DAY, |_| false);
             [dropped.collected, dropped.too_old, dropped.queue_full]

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 /// Why a queued path is held back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct HoldBackStatus {
+pub struct HoldBackReason {
     /// The kind of cause.
     pub cause: HoldBackCause,
     /// Whether the cause lies in the path itself, and not in a reference or an input.
@@ -25,7 +25,7 @@ pub enum HoldBackCause {
     Quarantined,
 }
 
-impl HoldBackStatus {
+impl HoldBackReason {
     /// The inverse of [`HoldBackCause::reason`].
     pub(super) fn from_reason(reason: &str) -> Option<Self> {
         let causes = [
@@ -78,14 +78,14 @@ mod tests {
 
     #[test]
     fn the_reasons_of_older_queues_give_their_holds() {
-        let hold = |cause, is_own| Some(HoldBackStatus { cause, is_own });
+        let hold = |cause, is_own| Some(HoldBackReason { cause, is_own });
         for (reason, expected) in [
             ("it comes from a private cache, and", hold(Private, true)),
             ("it may come from a private cache", hold(Unknown, true)),
             ("it needs a, which is quarantined", hold(Quarantined, false)),
             ("connection refused", None),
         ] {
-            assert_eq!(HoldBackStatus::from_reason(reason), expected, "{reason}");
+            assert_eq!(HoldBackReason::from_reason(reason), expected, "{reason}");
         }
     }
 }

@@ -22,7 +22,7 @@ mod sharing;
 
 /// Announces new caches, changes of their configuration, and grants of their keys.
 ///
-/// The `LocalCacheUpdater` and the cache commands in `service/` call it. Only an owner may change a cache: its creator,
+/// The `DirectoryApplier` and the cache commands in `service/` call it. Only an owner may change a cache: its creator,
 /// or an administrator. Each change has a higher version than the last, and its grants enter the log before it does.
 /// The methods block, so async code calls them through [`HasLogWriter::blocking`].
 pub(crate) struct CacheConfigWriter {

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::fmt;
 
-use attic_p2p::directory::DirectoryEvent;
+use attic_p2p::directory::DirectoryChange;
 use attic_p2p::ids::CacheId;
 
 /// One idempotent step that brings a part of this node in line with the directory. Steps run in variant order.
@@ -42,7 +42,7 @@ pub(crate) enum ApplyStep {
 pub(crate) type ApplySteps = BTreeSet<ApplyStep>;
 
 /// Returns the steps that a change needs. Events about paths, their build logs or their copies change no cache or key.
-pub(crate) fn steps_for(change: &DirectoryEvent) -> ApplySteps {
+pub(crate) fn steps_for(change: &DirectoryChange) -> ApplySteps {
     let settings = [
         ApplyStep::SyncLogs,
         ApplyStep::ReaderKeys,
@@ -53,24 +53,24 @@ pub(crate) fn steps_for(change: &DirectoryEvent) -> ApplySteps {
     let grants = [ApplyStep::MergeConfigs, ApplyStep::Grants];
     let mut steps = ApplySteps::new();
     match change {
-        DirectoryEvent::Path { .. }
-        | DirectoryEvent::Attachment { .. }
-        | DirectoryEvent::Holders(_)
-        | DirectoryEvent::PromiseWithdrawn(_)
-        | DirectoryEvent::Durable(_) => {}
-        DirectoryEvent::Pins(cache) => steps.extend([ApplyStep::Pins(*cache)]),
-        DirectoryEvent::Grant(_) => steps.extend(settings),
-        DirectoryEvent::Member(_) => {
+        DirectoryChange::Path { .. }
+        | DirectoryChange::Attachment { .. }
+        | DirectoryChange::Holders(_)
+        | DirectoryChange::PromiseWithdrawn(_)
+        | DirectoryChange::Durable(_) => {}
+        DirectoryChange::Pins(cache) => steps.extend([ApplyStep::Pins(*cache)]),
+        DirectoryChange::Grant(_) => steps.extend(settings),
+        DirectoryChange::Member(_) => {
             steps.extend(settings);
             steps.extend(grants);
             steps.insert(ApplyStep::Members);
         }
-        DirectoryEvent::Cache(cache) => {
+        DirectoryChange::Cache(cache) => {
             steps.extend(settings);
             steps.extend(grants);
             steps.extend([ApplyStep::PrivateHistory, ApplyStep::Pins(*cache)]);
         }
-        DirectoryEvent::Everything => {
+        DirectoryChange::Everything => {
             steps.extend(settings);
             steps.extend(grants);
             steps.extend([
@@ -134,16 +134,16 @@ mod tests {
         let cache = CacheId::from_bytes([1; 16]);
         let hash = StorePathHash::from_bytes([2; 20]);
         let node = NodeId::from_bytes([3; 32]);
-        let rows: [(DirectoryEvent, &[ApplyStep]); 6] = [
-            (DirectoryEvent::Path { cache, hash }, &[]),
-            (DirectoryEvent::Durable(node), &[]),
-            (DirectoryEvent::Pins(cache), &[Pins(cache)]),
+        let rows: [(DirectoryChange, &[ApplyStep]); 6] = [
+            (DirectoryChange::Path { cache, hash }, &[]),
+            (DirectoryChange::Durable(node), &[]),
+            (DirectoryChange::Pins(cache), &[Pins(cache)]),
             (
-                DirectoryEvent::Grant(node),
+                DirectoryChange::Grant(node),
                 &[SyncLogs, ReaderKeys, Caches, SigningKeys],
             ),
             (
-                DirectoryEvent::Member(node),
+                DirectoryChange::Member(node),
                 &[
                     SyncLogs,
                     Members,
@@ -155,7 +155,7 @@ mod tests {
                 ],
             ),
             (
-                DirectoryEvent::Cache(cache),
+                DirectoryChange::Cache(cache),
                 &[
                     SyncLogs,
                     ReaderKeys,
@@ -168,7 +168,7 @@ mod tests {
                 ],
             ),
         ];
-        let everything = steps_for(&DirectoryEvent::Everything);
+        let everything = steps_for(&DirectoryChange::Everything);
         for (change, expected) in rows {
             let steps: Vec<ApplyStep> = steps_for(&change).into_iter().collect();
             assert_eq!(steps, expected, "{change:?}");

@@ -25,7 +25,7 @@ use attic_p2p::segment::{Segment, SegmentKind};
 use bytes::Bytes;
 
 use crate::cluster::directory::log::file::{COPY_EXTENSION, LogFile};
-use crate::cluster::directory::log::reserve::FreeSpaceFloor;
+use crate::cluster::directory::log::reserve::DiskReserve;
 use crate::sys::expiring_map::{ExpiringMap, MapLimits};
 
 mod file;
@@ -40,7 +40,7 @@ pub(crate) struct LogFiles {
     dir: PathBuf,
     own: NodeId,
     /// The free disk space that only this node's own records and removals may use.
-    pub(crate) reserve: FreeSpaceFloor,
+    pub(crate) reserve: DiskReserve,
     logs: BTreeMap<NodeId, LogFile>,
     /// The other node whose file stays open until the next sync. Applying a segment's records to the cluster's state
     /// reads its log back, and must not fail halfway because no file descriptor is free.
@@ -102,7 +102,7 @@ impl LogFiles {
         Ok(Self {
             dir: dir.to_owned(),
             own,
-            reserve: FreeSpaceFloor::default(),
+            reserve: DiskReserve::default(),
             open: None,
             change_count: 0,
             unsynced: others.map(|node| (*node, 0)).collect(),

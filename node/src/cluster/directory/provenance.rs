@@ -54,14 +54,14 @@ pub(crate) enum PeerChunkAccess {
 
 /// Decides which NARs may be read through which cache, by the rules above. Downloads and the bucket writer consult it
 /// before they reuse chunks, and the chunk server before it serves them.
-pub(crate) struct ChunkReuseChecker {
+pub(crate) struct NarProvenance {
     local: Arc<LocalNode>,
     view: DirectoryView,
     /// NARs recently supplied for a cache. Their paths may not be stored yet.
     supplied: Mutex<ExpiringMap<ChunkedNarId, ()>>,
 }
 
-impl ChunkReuseChecker {
+impl NarProvenance {
     pub(crate) fn new(local: Arc<LocalNode>, view: DirectoryView) -> Self {
         let supplied = Mutex::new(expiring_map(SUPPLIED_TTL, SUPPLIED_MAX));
         Self {
@@ -211,7 +211,7 @@ impl ChunkReuseChecker {
     }
 }
 
-impl PeerAccessControl for ChunkReuseChecker {
+impl PeerAccessControl for NarProvenance {
     fn access(&self, peer: NodeId, object: &ChunkedNarId) -> PeerChunkAccess {
         let snapshot = self.local.caches.snapshot();
         let readable: Vec<CacheId> = snapshot

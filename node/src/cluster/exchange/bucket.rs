@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use attic_p2p::ids::NodeId;
 use attic_p2p::provider::LocalCopy;
 use attic_p2p::wire::{
-    ChunkRange, ChunkedNarId, NarLayout, RequestPriority, SectionAvailability, SectionSet,
+    ChunkRange, ChunkedNarId, HeldSections, NarLayout, RequestPriority, SectionSet,
 };
 use attic_store::bucket::pack::BucketLocation;
 use attic_store::manifest::{Manifest, ManifestEntry};
@@ -21,7 +21,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::JoinSet;
 
-use crate::bucket::runs::{MergedRangeRead, group_into_runs};
+use crate::bucket::runs::{ReadRun, group_into_runs};
 use crate::bucket::{ReadError, SharedBucket};
 use crate::cluster::exchange::link::{
     DataRequest, MEMORY_UNIT, PendingCall, ReceivedFrame, ReplyData, ReplyRecipient, ReplySender,
@@ -49,7 +49,7 @@ struct LocatedNar {
     /// The manifest's bytes, as they are sent to a download.
     encoded: Bytes,
     manifest: Manifest,
-    have: SectionAvailability,
+    have: HeldSections,
     /// Where each chunk of the manifest is in the bucket; `None` for a missing one.
     locations: Vec<Option<BucketLocation>>,
     at: Instant,
@@ -133,7 +133,7 @@ impl BucketChunkSource {
         | DataRequest::SmallNar(object)
         | DataRequest::Chunks { object, .. }) = request;
         let body = match (request, self.locate(object).await?) {
-            (DataRequest::Have(_), None) => ReplyData::Have(SectionAvailability::Nothing),
+            (DataRequest::Have(_), None) => ReplyData::Have(HeldSections::Nothing),
             // `SmallNar` requests a manifest together with all its chunks. Only peers support that shortcut.
             (_, None) | (DataRequest::SmallNar(_), _) => ReplyData::NotFound(None),
             (DataRequest::Have(_), Some(located)) => ReplyData::Have(located.have.clone()),
@@ -182,7 +182,7 @@ impl BucketChunkSource {
     /// Reads one run of neighbouring chunks, verifies them, and sends them to the caller.
     async fn read_run(
         &self,
-        run: MergedRangeRead<u32>,
+        run: ReadRun<u32>,
         located: &LocatedNar,
         caller: &ReplyRecipient,
     ) -> Result<(), ReadError> {
@@ -227,7 +227,7 @@ impl BucketChunkSource {
     async fn locate(&self, object: ChunkedNarId) -> Result<Option<Arc<LocatedNar>>, ReadError> {
         // A cached lookup of an incomplete NAR expires, since the missing chunks may appear.
         if let Some(known) = self.located.lock().find(&object, Instant::now())
-            && (known.have == SectionAvailability::Complete || known.at.elapsed() < INCOMPLETE_TTL)
+            && (known.have == HeldSections::Complete || known.at.elapsed() < INCOMPLETE_TTL)
         {
             return Ok(Some(Arc::clone(known)));
         }
@@ -268,9 +268,9 @@ impl BucketChunkSource {
 fn available_sections(
     manifest: &Manifest,
     locations: &[Option<BucketLocation>],
-) -> Option<SectionAvailability> {
+) -> Option<HeldSections> {
     if locations.iter().all(Option::is_some) {
-        return Some(SectionAvailability::Complete);
+        return Some(HeldSections::Complete);
     }
     let layout = NarLayout::from_manifest(manifest).ok()?;
     let mut sections = SectionSet::empty(layout.sections());
@@ -281,9 +281,9 @@ fn available_sections(
         }
     }
     Some(if sections.is_empty() {
-        SectionAvailability::Nothing
+        HeldSections::Nothing
     } else {
-        SectionAvailability::Partial(sections)
+        HeldSections::Partial(sections)
     })
 }
 

@@ -19,8 +19,8 @@ use attic_p2p::ids::{ClusterId, NodeId};
 use attic_p2p::link_speed::TransferSample;
 use attic_p2p::network::NetworkHandle;
 use attic_p2p::wire::{
-    CREDIT_WINDOW, ChunkRange, ChunkedNarId, DeltaBaseOffer, EncodedFrame, Frame, MANIFEST_LEN_MAX,
-    PendingCreditCounter, RequestNumber, RequestPriority, SectionAvailability,
+    CREDIT_WINDOW, ChunkRange, ChunkedNarId, DeltaBaseOffer, EncodedFrame, Frame, HeldSections,
+    MANIFEST_LEN_MAX, PendingCreditCounter, RequestNumber, RequestPriority,
 };
 use attic_store::frame::checksum;
 use attic_store::manifest::ManifestEntry;
@@ -92,7 +92,7 @@ pub(crate) struct ReplyEnvelope {
 }
 
 pub(crate) enum ReplyData {
-    Have(SectionAvailability),
+    Have(HeldSections),
     /// The peer has gained these sections.
     Gained(Vec<u32>),
     /// The peer is fetching these sections from a distant source, so nodes near it need not fetch them from there too.

@@ -31,7 +31,7 @@ pub(crate) struct CloneTracker {
 }
 
 struct CloneEvidence {
-    starts: CloneDetector,
+    detector: CloneDetector,
     /// When the latest proof arrived. It is cleared when the clone is gone.
     proven_at: Option<Instant>,
     was_proven: bool,
@@ -42,7 +42,7 @@ struct CloneEvidence {
 impl CloneTracker {
     pub(crate) fn new(identity: &Identity, files: ClusterFiles) -> Self {
         let state = Mutex::new(CloneEvidence {
-            starts: CloneDetector::new(identity.clone(), u64::from_le_bytes(random())),
+            detector: CloneDetector::new(identity.clone(), u64::from_le_bytes(random())),
             proven_at: None,
             was_proven: false,
             had_handshake: false,
@@ -71,7 +71,7 @@ impl CloneTracker {
     fn receive_handshake(&self, remote: NodeId, message: &[u8]) {
         let mut state = self.state.lock();
         state.had_handshake = true;
-        if !state.starts.receive(remote, message) {
+        if !state.detector.receive(remote, message) {
             return;
         }
         state.was_proven = true;
@@ -150,7 +150,7 @@ pub(crate) struct CloneDetectingGate<G> {
 impl<G: AdmissionGate> AdmissionGate for CloneDetectingGate<G> {
     fn hello(&self, remote: NodeId) -> Vec<u8> {
         let mut hello = self.inner.hello(remote);
-        self.clones.state.lock().starts.append(remote, &mut hello);
+        self.clones.state.lock().detector.append(remote, &mut hello);
         hello
     }
 
@@ -162,7 +162,7 @@ impl<G: AdmissionGate> AdmissionGate for CloneDetectingGate<G> {
             if response.admit {
                 self.clones.receive_handshake(remote, &hello);
                 let mut state = self.clones.state.lock();
-                state.starts.append(remote, &mut response.reply);
+                state.detector.append(remote, &mut response.reply);
             }
             response
         })

@@ -17,16 +17,16 @@ use attic_p2p::ids::{ClusterId, NodeId};
 use attic_p2p::membership::Role;
 use attic_p2p::membership::address::NodeAddress;
 use attic_p2p::membership::certificate::{
-    CertIssuer, Certificate, CertificateSubject, Delegation, DelegationPurpose,
+    CertIssuer, Certificate, CertificateSubject, DelegatedKeyUsage, Delegation,
 };
 use attic_p2p::membership::gate::{
-    GateBackend, GateSnapshot, LocalMembership, RefusingSide, check_renewal, check_renewed,
+    GateBackend, GateView, LocalMembership, RefusingSide, check_renewal, check_renewed,
 };
 use attic_p2p::membership::genesis::{ClusterGenesis, ClusterKey};
 use attic_p2p::membership::hello::AdmissionRefusal;
 use attic_p2p::membership::invite::{Invite, InviteError, InviteKey, InviteTable, InviteTerms};
 use attic_p2p::membership::legacy_nodes::LegacyNodePolicy;
-use attic_p2p::membership::revocation::{Revocation, RevocationSet, RevokeTarget};
+use attic_p2p::membership::revocation::{Revocation, RevocationSet, RevocationSubject};
 use attic_p2p::membership::rights::MemberRights;
 use attic_p2p::membership::scopes::Scopes;
 use attic_p2p::membership::sealing::{OpeningKey, SealingKey};
@@ -56,7 +56,7 @@ pub(crate) struct MembershipState {
     pub(crate) files: ClusterFiles,
     pub(crate) clones: Arc<CloneTracker>,
     cluster_key: RwLock<Option<ClusterKey>>,
-    view: RwLock<Arc<GateSnapshot>>,
+    view: RwLock<Arc<GateView>>,
     invites: RwLock<InviteTable>,
     /// The records that arose in handshakes and are not in the log yet.
     unlogged: Mutex<Vec<Record>>,
@@ -98,7 +98,7 @@ impl MembershipState {
         cluster_key: Option<ClusterKey>,
     ) -> Self {
         Self {
-            view: RwLock::new(Arc::new(GateSnapshot {
+            view: RwLock::new(Arc::new(GateView {
                 node: identity.node_id(),
                 sealing_key: OpeningKey::from_identity(identity).sealing_key(),
                 genesis,
@@ -132,7 +132,7 @@ impl MembershipState {
         self.view().genesis.cluster_id()
     }
 
-    pub(crate) fn view(&self) -> Arc<GateSnapshot> {
+    pub(crate) fn view(&self) -> Arc<GateView> {
         Arc::clone(&self.view.read())
     }
 
@@ -254,7 +254,7 @@ impl MembershipState {
     }
 
     /// Changes the gate's view, and then recomputes whether this node is an administrator.
-    fn change_view<T>(&self, change: impl FnOnce(&mut GateSnapshot) -> T) -> T {
+    fn change_view<T>(&self, change: impl FnOnce(&mut GateView) -> T) -> T {
         let key = self.cluster_key.read();
         let mut view = self.view.write();
         let view = Arc::make_mut(&mut view);
@@ -375,7 +375,7 @@ impl MembershipState {
 
     pub(crate) fn sign_revocation(
         &self,
-        subject: RevokeTarget,
+        subject: RevocationSubject,
     ) -> Result<Signed<Revocation>, MemberAdminError> {
         let revocation = Revocation::new(self.cluster(), subject, now());
         Ok(Signed::new(revocation, &self.admin_key()?))
@@ -400,7 +400,11 @@ impl MembershipState {
     /// it cannot rejoin under another key. Returns their number. Blocks on the disk.
     pub(crate) fn withdraw_tickets_of_revoked(&self) -> Result<u64, ClusterFileError> {
         let view = self.view();
-        let is_revoked = |node: &NodeId| view.revocations.get(RevokeTarget::Node(*node)).is_some();
+        let is_revoked = |node: &NodeId| {
+            view.revocations
+                .get(RevocationSubject::Node(*node))
+                .is_some()
+        };
         self.change_invites(|invites| {
             let compromised = invites.list().filter(|invite| {
                 let is_usable = invite.uses_left() > 0 && now() <= invite.terms().not_after;
@@ -551,7 +555,7 @@ impl GateBackend for HandshakeGateBackend {
         now()
     }
 
-    fn view(&self) -> Arc<GateSnapshot> {
+    fn view(&self) -> Arc<GateView> {
         self.0.view()
     }
 
@@ -633,7 +637,7 @@ pub(crate) fn open_ticket(
         version: attic_p2p::membership::VERSION,
         cluster: genesis.cluster_id(),
         key: key.id(),
-        usage: DelegationPurpose::Invite,
+        usage: DelegatedKeyUsage::Invite,
         role: terms.role,
         scopes: terms.scopes,
         serial: random(),
@@ -731,7 +735,11 @@ mod tests {
         door.record_peer(other.certificate.value());
         assert_eq!(members.revocation_reporters(), []);
 
-        let own = Revocation::new(members.cluster(), RevokeTarget::Node(node(3)), UnixTime(5));
+        let own = Revocation::new(
+            members.cluster(),
+            RevocationSubject::Node(node(3)),
+            UnixTime(5),
+        );
         door.add_revocations(vec![Signed::new(own.clone(), &key)]);
         assert_eq!(members.own_revocation(), Some(own));
     }
@@ -771,7 +779,7 @@ mod tests {
         }
         members.add_revocation(
             &members
-                .sign_revocation(RevokeTarget::Node(node(7)))
+                .sign_revocation(RevocationSubject::Node(node(7)))
                 .unwrap(),
         );
         assert_eq!(members.withdraw_tickets_of_revoked().unwrap(), 1);

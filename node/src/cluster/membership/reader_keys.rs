@@ -13,7 +13,7 @@ use std::sync::Arc;
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::log::LogError;
-use attic_p2p::membership::revocation::RevokeTarget;
+use attic_p2p::membership::revocation::RevocationSubject;
 use attic_p2p::membership::sealing::OpeningKey;
 use attic_p2p::private::{
     EpochKey, Keyring, SealRecordError, grant_read, open_escrow, open_read_grant,
@@ -31,7 +31,7 @@ use crate::sys::random::random;
 
 /// The read keys of the private caches that this node may read.
 ///
-/// The `LogWriter` owns it and seals records with it. The `LocalCacheUpdater` installs granted keys, and the
+/// The `LogWriter` owns it and seals records with it. The `DirectoryApplier` installs granted keys, and the
 /// `CacheConfigWriter` creates grants. The *replica*, which stores the logs, gets the same keyring. All methods block.
 pub(crate) struct PrivateCacheKeys {
     /// This node's secret key, which decrypts the grants that are sealed to it.
@@ -218,7 +218,7 @@ impl PrivateCacheKeys {
     pub(crate) fn is_excluded(&self, node: NodeId, name: &CacheName) -> bool {
         let membership = self.members.view();
         let revocations = &membership.revocations;
-        revocations.get(RevokeTarget::Node(node)).is_some()
+        revocations.get(RevocationSubject::Node(node)).is_some()
             || membership
                 .rights_of(&node)
                 .is_some_and(|rights| !rights.scopes.may_decrypt(name))

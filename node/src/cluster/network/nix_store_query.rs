@@ -4,7 +4,7 @@
 
 use attic_p2p::control::RESPONSE_LEN_MAX;
 use attic_p2p::ids::CacheId;
-use attic_p2p::wire::DeltaBaseId;
+use attic_p2p::wire::DeltaBaseName;
 use attic_store::delta::BaseRegion;
 use attic_store::{NarHash, PathInfo, StorePathHash};
 use bytes::Bytes;
@@ -12,7 +12,7 @@ use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::api::diagnosis::PathOfferStatus;
 use crate::nix_store::checks::CheckLevel;
-use crate::nix_store::filter::FilterHashAndDiff;
+use crate::nix_store::filter::FilterSummary;
 use crate::nix_store::rules::OfferScope;
 
 /// A request about a shared Nix store. Variants are encoded by position, so their order must not change.
@@ -20,9 +20,9 @@ use crate::nix_store::rules::OfferScope;
 pub(crate) enum NixStoreQuery {
     /// Tells the receiver that the set of paths that the sender offers may have changed.
     Changed,
-    /// Requests a `FilterHashAndDiff` for each set of paths, public or private, that is offered to the sender.
+    /// Requests a `FilterSummary` for each set of paths, public or private, that is offered to the sender.
     Offer,
-    /// Requests a part of the filter whose hash, from a [`FilterHashAndDiff`], is `name`.
+    /// Requests a part of the filter whose hash, from a [`FilterSummary`], is `name`.
     Filter { name: [u8; 32], piece: u64 },
     /// Requests a path's `PathInfo`, as JSON.
     Path { cache: CacheId, hash: StorePathHash },
@@ -35,7 +35,7 @@ pub(crate) enum NixStoreQuery {
         /// A byte range of an older NAR that the sender has. It allows the reply [`NixStoreReply::Delta`], which is
         /// compressed against that range. Older versions ignore the fields from here on.
         #[serde(default, deserialize_with = "or_default")]
-        base: Option<(DeltaBaseId, BaseRegion)>,
+        base: Option<(DeltaBaseName, BaseRegion)>,
         /// [`CheckLevel::Size`] allows the reply [`NixStoreReply::Unhashed`].
         #[serde(default, deserialize_with = "or_default")]
         check: CheckLevel,
@@ -66,7 +66,7 @@ pub(crate) enum NixStoreReply {
     Unavailable,
     /// The sharer is still reading its store, or has reached its upload limit.
     RetryLater,
-    Offer(Vec<(OfferScope, FilterHashAndDiff)>),
+    Offer(Vec<(OfferScope, FilterSummary)>),
     Bytes(Bytes),
     Explanation(PathOfferStatus),
     /// A piece of a NAR, as a delta against the query's region.

@@ -50,7 +50,7 @@ pub(crate) enum PeerQuery {
     /// Requests the peer's own peers and their listen addresses.
     Peers,
     /// Requests chunks of a NAR that the peer is fetching from an upstream cache, or has named in a `Sign` request.
-    Pull(NarPartRequest),
+    Pull(NarPullRequest),
     /// Requests the peer's time, in Unix seconds.
     Clock,
     /// Requests that the peer keeps at most [`HASHES_MAX`] paths that it has. Only older releases send or get it.
@@ -179,7 +179,7 @@ pub(crate) enum PeerReply {
     /// The peer's decision for each path.
     Keep(Vec<KeepReply>),
     /// The value is `None` if the peer cannot tell.
-    FindPrivate(Option<PrivatePathsAndKeys>),
+    FindPrivate(Option<PrivateMatches>),
     /// The health is JSON, so that it can gain fields. It has at most [`HEALTH_LEN_MAX`] bytes.
     Health(String),
     /// The paths whose requested version is intact in the bucket.
@@ -195,7 +195,7 @@ pub(crate) enum PeerReply {
 
 /// The paths and keys that a peer knows to belong to private caches. It covers only caches that the requester may read.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct PrivatePathsAndKeys {
+pub(crate) struct PrivateMatches {
     /// The requested paths that one of these caches has or had.
     pub(crate) paths: Vec<(StorePathHash, PrivateCacheId)>,
     /// The public keys that these caches have or had.
@@ -304,7 +304,7 @@ impl PeerReply {
 
 /// A request for the next chunks of a NAR, which the peer may still be receiving itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct NarPartRequest {
+pub(crate) struct NarPullRequest {
     pub(crate) cache: CacheId,
     /// The path that the NAR belongs to.
     pub(crate) hash: StorePathHash,
@@ -445,7 +445,7 @@ mod tests {
         query(PeerQuery::Sync(ab()), "00026162");
         query(PeerQuery::Renew { certificate: ab() }, "03026162");
         query(PeerQuery::Peers, "04");
-        let pull = NarPartRequest {
+        let pull = NarPullRequest {
             cache,
             hash,
             nar: NarHash::from_bytes([3; 32]),
@@ -531,7 +531,7 @@ mod tests {
             name: "ci".parse().unwrap(),
             id: Some(cache),
         };
-        let matches = PrivatePathsAndKeys {
+        let matches = PrivateMatches {
             paths: vec![(hash, private)],
             keys: Vec::new(),
         };

@@ -16,8 +16,8 @@ use crate::cluster::exchange::speed_test_queue::SpeedTestPosition;
 use crate::cluster::network::nix_store_query::{NixStoreQuery, NixStoreReply};
 use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::network::query::{
-    BucketServeRequest, KeepAttachmentsRequest, KeepPathsRequest, NarPartReply, NarPartRequest,
-    PeerAddresses, PeerQuery, PeerReply, PrivatePathsAndKeys, PushedByQuery, SecretText, SignReply,
+    BucketServeRequest, KeepAttachmentsRequest, KeepPathsRequest, NarPartReply, NarPullRequest,
+    PeerAddresses, PeerQuery, PeerReply, PrivateMatches, PushedByQuery, SecretText, SignReply,
     SignRequest,
 };
 
@@ -218,7 +218,7 @@ request! {
 /// Queries which of these paths belong to private caches. The response is `None` if the member cannot tell.
 pub(crate) struct FindPrivatePaths(pub(crate) Vec<StorePathHash>);
 request! {
-    FindPrivatePaths => Option<PrivatePathsAndKeys>, CONNECTED_ONLY;
+    FindPrivatePaths => Option<PrivateMatches>, CONNECTED_ONLY;
     send FindPrivatePaths(hashes) => PeerQuery::FindPrivate(hashes);
     receive PeerReply::FindPrivate(matches) => matches;
 }
@@ -252,7 +252,7 @@ request! {
 }
 
 request! {
-    NarPartRequest => NarPartReply, PULL;
+    NarPullRequest => NarPartReply, PULL;
     send pull => PeerQuery::Pull(pull);
     receive PeerReply::Pull(pulled) => pulled;
 }

@@ -18,7 +18,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::request::SyncLogs;
 use crate::cluster::paths::eviction::is_standalone;
-use crate::cluster::replica::member_records::MemberAnnouncer;
+use crate::cluster::replica::member_records::MemberRecords;
 use crate::cluster::replica::writer::{HasLogWriter, LogWriter};
 use crate::sys::clock::unix_now_millis;
 
@@ -50,8 +50,8 @@ pub(crate) async fn flush(writer: &LogWriter, context: &ClusterContext) {
 }
 
 /// Announces the departure, and waits briefly until some peers have it. No membership records are published afterwards.
-pub(crate) async fn announce_departure(records: &Arc<MemberAnnouncer>, context: &ClusterContext) {
-    let commit = records.blocking(MemberAnnouncer::announce_departure).await;
+pub(crate) async fn announce_departure(records: &Arc<MemberRecords>, context: &ClusterContext) {
+    let commit = records.blocking(MemberRecords::announce_departure).await;
     let is_written = timeout(WRITE_TIMEOUT, commit.wait_unbounded()).await == Ok(Ok(()));
     let peers = context.network.peer_ids();
     let confirmed: Vec<bool> = confirmations(context, peers, DEPARTURE_TIMEOUT)

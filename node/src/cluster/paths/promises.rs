@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use attic_p2p::copies::{
-    CacheMembers, LocalNodeState, PromisedCopies, SweepDepth, WinningVersionAvailability,
+    CacheMembers, LocalNodeState, PromisedCopies, RivalAvailability, SweepDepth,
 };
 use attic_p2p::directory::Directory;
 use attic_p2p::handover::PathHandover;
@@ -186,7 +186,7 @@ impl PromiseLedger {
     }
 
     /// Returns the availability of the *rival* in `record`: a version of the path that wins over the one stored here.
-    pub(crate) fn rival(&self, record: &PathRecord) -> WinningVersionAvailability {
+    pub(crate) fn rival(&self, record: &PathRecord) -> RivalAvailability {
         let version = PathVersion::of(&record.info);
         let members = self.copy_counter(record.cache).members;
         members.rival(&self.context.view.directory(), version.hash, version.nar)

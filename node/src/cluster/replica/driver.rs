@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
 
-use attic_p2p::directory::DirectoryEvent;
+use attic_p2p::directory::DirectoryChange;
 use attic_p2p::ids::NodeId;
 use attic_p2p::network::{GossipPublishError, GossipToken, GossipTopic, NetworkEvent};
 use attic_p2p::record::Record;
@@ -35,7 +35,7 @@ use crate::sys::task::{blocking, joined};
 /// An event for the reactor, the task that applies the cluster's changes to this node.
 #[derive(Debug)]
 pub(crate) enum ReactorEvent {
-    DirectoryChanged(Vec<DirectoryEvent>),
+    DirectoryChanged(Vec<DirectoryChange>),
     PeerUp(NodeId),
     PeerDown(NodeId),
     /// A node was reached at this address.
@@ -85,7 +85,7 @@ pub(crate) struct ReplicaDriver {
     /// The chunk transfer service, which is used here only to ban peers.
     exchange: ChunkExchange,
     topic: GossipTopic,
-    pending: ReactorEventBacklog,
+    pending: PendingEvents,
     reads: mpsc::Sender<ReactorEvent>,
     /// The reply channels of the peers' requests that the replica has not replied to yet.
     responders: BTreeMap<u64, oneshot::Sender<Bytes>>,
@@ -108,16 +108,16 @@ pub(crate) struct ReplicaDriver {
 
 /// The events that are not yet delivered to the reactor. Consecutive changes of the directory are merged.
 #[derive(Default)]
-struct ReactorEventBacklog(VecDeque<ReactorEvent>);
+struct PendingEvents(VecDeque<ReactorEvent>);
 
-impl ReactorEventBacklog {
+impl PendingEvents {
     fn push(&mut self, event: ReactorEvent) {
         let is_full = self.0.len() >= PENDING_MAX;
         match (self.0.back_mut(), event) {
             (Some(ReactorEvent::DirectoryChanged(last)), ReactorEvent::DirectoryChanged(next)) => {
                 if last.len() + next.len() > CHANGES_MAX {
-                    *last = vec![DirectoryEvent::Everything];
-                } else if *last != [DirectoryEvent::Everything] {
+                    *last = vec![DirectoryChange::Everything];
+                } else if *last != [DirectoryChange::Everything] {
                     last.extend(next);
                 }
             }
@@ -154,7 +154,7 @@ impl ReplicaDriver {
             context: context.clone(),
             exchange,
             topic,
-            pending: ReactorEventBacklog::default(),
+            pending: PendingEvents::default(),
             reads,
             responders: BTreeMap::new(),
             receipts: BTreeMap::new(),
@@ -398,7 +398,7 @@ impl ReplicaDriver {
                 if changes.iter().any(|change| {
                     matches!(
                         change,
-                        DirectoryEvent::Holders(_) | DirectoryEvent::Everything
+                        DirectoryChange::Holders(_) | DirectoryChange::Everything
                     )
                 }) {
                     self.context.events.send(ClusterEvent::HoldersChanged);
@@ -467,7 +467,7 @@ fn must_wait_for_changes(query: &PeerQuery) -> bool {
     )
 }
 
-/// When more changes than this are queued, they collapse into `DirectoryEvent::Everything`.
+/// When more changes than this are queued, they collapse into `DirectoryChange::Everything`.
 const CHANGES_MAX: usize = 1 << 17;
 /// Producers wait once this many bytes of records are queued. Any one batch fits into the rest of the replica's queue.
 pub(crate) const UNWRITTEN_MAX: usize = ReplicaBacklog::QUEUED_BYTES_MAX / 4;
@@ -489,12 +489,12 @@ mod tests {
 
     #[test]
     fn undelivered_changes_are_coalesced() {
-        let change = |number: u8| DirectoryEvent::Path {
+        let change = |number: u8| DirectoryChange::Path {
             cache: CacheId::from_bytes([1; 16]),
             hash: StorePathHash::from_bytes([number; 20]),
         };
         let node = NodeId::from_bytes([7; 32]);
-        let mut pending = ReactorEventBacklog::default();
+        let mut pending = PendingEvents::default();
         pending.push(ReactorEvent::DirectoryChanged(vec![change(1)]));
         pending.push(ReactorEvent::DirectoryChanged(vec![change(2)]));
         pending.push(ReactorEvent::PeerUp(node));
@@ -511,6 +511,6 @@ mod tests {
             panic!("{queued:?}");
         };
         assert_eq!(first[..], [change(1), change(2)]);
-        assert_eq!(last[..], [DirectoryEvent::Everything]);
+        assert_eq!(last[..], [DirectoryChange::Everything]);
     }
 }

@@ -21,7 +21,7 @@ use crate::sys::interfaces;
 ///
 /// The cluster's event loop, the jobs in `jobs/member/` and the membership commands call it. After a departure, it
 /// sends no more heartbeats. The methods block, so async code calls them through [`HasLogWriter::blocking`].
-pub(crate) struct MemberAnnouncer {
+pub(crate) struct MemberRecords {
     pub(crate) writer: Arc<LogWriter>,
     pub(crate) members: Arc<MembershipState>,
     pub(crate) view: DirectoryView,
@@ -31,7 +31,7 @@ pub(crate) struct MemberAnnouncer {
     has_left: AtomicBool,
 }
 
-impl MemberAnnouncer {
+impl MemberRecords {
     pub(crate) fn new(
         writer: Arc<LogWriter>,
         members: Arc<MembershipState>,
@@ -124,7 +124,7 @@ impl MemberAnnouncer {
     }
 }
 
-impl HasLogWriter for MemberAnnouncer {
+impl HasLogWriter for MemberRecords {
     fn writer(&self) -> &LogWriter {
         &self.writer
     }

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use attic_p2p::ids::{CacheId, NodeId};
-use attic_p2p::wire::DeltaBaseId;
+use attic_p2p::wire::DeltaBaseName;
 use attic_store::{PathInfo, StorePath};
 use tokio::time::sleep;
 
@@ -28,12 +28,17 @@ pub(crate) trait DeltaBaseOpener: Send + Sync + 'static {
         &self,
         member: NodeId,
         cache: CacheId,
-        name: DeltaBaseId,
+        name: DeltaBaseName,
     ) -> Result<DeltaBase, BaseError>;
 }
 
 impl DeltaBaseOpener for ClusterContext {
-    fn open(&self, member: NodeId, id: CacheId, name: DeltaBaseId) -> Result<DeltaBase, BaseError> {
+    fn open(
+        &self,
+        member: NodeId,
+        id: CacheId,
+        name: DeltaBaseName,
+    ) -> Result<DeltaBase, BaseError> {
         let local = &self.local;
         let cache = local.caches.find_shared(&id).ok_or(BaseError::Unusable)?;
         if !self.view.may_read(member, id) {

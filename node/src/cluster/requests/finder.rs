@@ -6,7 +6,7 @@
 //! caller gets a miss, but the query continues so that a retry sees its result.
 //!
 //! A peer has paths that the directory lacks only just after a push, and a distant peer then sends a
-//! [*notice*](PushWatchRegistry). Without a recent one it is *quiet*, and a miss does not wait for its slow reply.
+//! [*notice*](PushNotices). Without a recent one it is *quiet*, and a miss does not wait for its slow reply.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::pin::pin;
@@ -30,7 +30,7 @@ use crate::cluster::directory::view::{DirectoryView, PathKey, key_of};
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::query::HASHES_MAX;
 use crate::cluster::network::request::LookUpPaths;
-use crate::cluster::requests::push_notices::PushWatchRegistry;
+use crate::cluster::requests::push_notices::PushNotices;
 use crate::cluster::requests::startup_sync::StartupSync;
 use crate::sys::log::REQUEST_SPAN_TARGET;
 use crate::sys::task::{blocking, spawn};
@@ -42,7 +42,7 @@ pub(crate) struct PathFinder {
     /// Delays misses just after startup, until this node has contacted the other members.
     pub(crate) sync: StartupSync,
     pub(crate) deadline: Duration,
-    pub(crate) notices: Arc<PushWatchRegistry>,
+    pub(crate) notices: Arc<PushNotices>,
     pub(crate) state: Arc<Mutex<FinderState>>,
 }
 
@@ -385,7 +385,7 @@ struct PathQuery {
 struct QuerySender {
     context: ClusterContext,
     state: Arc<Mutex<FinderState>>,
-    notices: Arc<PushWatchRegistry>,
+    notices: Arc<PushNotices>,
     late_after: Duration,
 }
 

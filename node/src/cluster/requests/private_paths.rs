@@ -12,7 +12,7 @@ use attic_store::StorePathHash;
 use futures::future::join_all;
 
 use crate::cluster::network::context::ClusterContext;
-use crate::cluster::network::query::{PRIVATE_MAX, PrivatePathsAndKeys};
+use crate::cluster::network::query::{PRIVATE_MAX, PrivateMatches};
 use crate::cluster::network::request::FindPrivatePaths;
 use crate::sys::task::blocking;
 
@@ -21,7 +21,7 @@ impl ClusterContext {
     pub(crate) async fn query_private_paths(
         &self,
         hashes: &[StorePathHash],
-    ) -> Option<PrivatePathsAndKeys> {
+    ) -> Option<PrivateMatches> {
         let context = self.clone();
         let mut members = blocking(move || context.members_to_query()).await;
         self.network.reach(&members).await;
@@ -49,12 +49,8 @@ impl ClusterContext {
         nodes
     }
 
-    async fn query_member(
-        &self,
-        node: NodeId,
-        hashes: &[StorePathHash],
-    ) -> Option<PrivatePathsAndKeys> {
-        let mut matches = PrivatePathsAndKeys::default();
+    async fn query_member(&self, node: NodeId, hashes: &[StorePathHash]) -> Option<PrivateMatches> {
+        let mut matches = PrivateMatches::default();
         for part in hashes.chunks(PRIVATE_MAX) {
             let more = self
                 .call(node, FindPrivatePaths(part.to_vec()))
@@ -70,7 +66,7 @@ impl ClusterContext {
         &self,
         member: NodeId,
         hashes: &[StorePathHash],
-    ) -> Option<PrivatePathsAndKeys> {
+    ) -> Option<PrivateMatches> {
         // `&[]` leaves out the caches of tenants (outsiders). A member that uses one reads its records itself.
         let snapshot = self.local.privacy.for_client(&[], &[]);
         // Without the member's certificate, the reply would wrongly say that nothing is private.
@@ -78,7 +74,7 @@ impl ClusterContext {
         if !are_rights_known || self.view.sync_state() == LogSyncState::CatchingUp {
             return None;
         }
-        let mut matches = PrivatePathsAndKeys::default();
+        let mut matches = PrivateMatches::default();
         for hash in hashes {
             // `stored_in` lists the private caches that ever had the path. With an `unknown_cause`, it may miss some.
             let known = snapshot.hash_only_inputs(hash);
@@ -89,17 +85,14 @@ impl ClusterContext {
             matches.paths.extend(paths);
         }
         matches.keys = snapshot.keys;
-        let PrivatePathsAndKeys { paths, keys } = &mut matches;
+        let PrivateMatches { paths, keys } = &mut matches;
         paths.retain(|(_, cache)| self.may_read(member, cache));
         keys.retain(|(cache, _)| self.may_read(member, cache));
         Some(matches)
     }
 }
 
-fn merge_replies(
-    mut matches: PrivatePathsAndKeys,
-    more: PrivatePathsAndKeys,
-) -> PrivatePathsAndKeys {
+fn merge_replies(mut matches: PrivateMatches, more: PrivateMatches) -> PrivateMatches {
     matches.paths.extend(more.paths);
     for key in more.keys {
         if !matches.keys.contains(&key) {

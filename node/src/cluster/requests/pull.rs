@@ -17,13 +17,13 @@ use tokio::time::{Instant, sleep};
 
 use crate::cluster::exchange::ChunkExchange;
 use crate::cluster::network::context::ClusterContext;
-use crate::cluster::network::query::{NarPartReply, NarPartRequest};
+use crate::cluster::network::query::{NarPartReply, NarPullRequest};
 use crate::sys::pipe::PipeMessage;
 
 pub(crate) struct NarPullParams<'a> {
     pub(crate) node: NodeId,
     /// The first request. Its `from` is an offset in the uncompressed NAR, which advances with each reply.
-    pub(crate) pull: NarPartRequest,
+    pub(crate) pull: NarPullRequest,
     pub(crate) nar_size: u64,
     /// This channel receives the compressed frames.
     pub(crate) frames: &'a Sender<PipeMessage>,

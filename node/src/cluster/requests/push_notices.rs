@@ -19,10 +19,10 @@ use crate::cluster::network::request::{NotifyPushing, WatchPushes};
 use crate::sys::task::spawn;
 
 /// Tracks both the peers that this node watches, for `PathFinder`, and the peers that watch it, for pushes.
-pub(crate) struct PushWatchRegistry {
+pub(crate) struct PushNotices {
     context: ClusterContext,
     watches: Mutex<BTreeMap<NodeId, PeerPushWatch>>,
-    own: Mutex<LocalPushState>,
+    own: Mutex<OwnPushes>,
 }
 
 /// What this node knows of a peer's pushes.
@@ -34,7 +34,7 @@ struct PeerPushWatch {
 
 /// The time of the latest push to this node, and the peers that must be notified of the next.
 #[derive(Default)]
-struct LocalPushState {
+struct OwnPushes {
     latest: Option<Instant>,
     watchers: BTreeMap<NodeId, PushWatcher>,
 }
@@ -44,7 +44,7 @@ struct PushWatcher {
     notified_at: Option<Instant>,
 }
 
-impl PushWatchRegistry {
+impl PushNotices {
     pub(crate) fn new(context: ClusterContext) -> Self {
         Self {
             context,
@@ -143,7 +143,7 @@ impl PeerPushWatch {
     }
 }
 
-impl LocalPushState {
+impl OwnPushes {
     /// Records a push, and returns the watchers whose last notice is too old to cover it.
     fn record_push(&mut self, now: Instant) -> Vec<NodeId> {
         self.latest = Some(now);

@@ -11,7 +11,7 @@ use std::sync::{Arc, OnceLock};
 
 use attic_p2p::ids::NodeId;
 use attic_p2p::peer_stats::DownloadUrgency;
-use attic_p2p::wire::SectionAvailability;
+use attic_p2p::wire::HeldSections;
 use attic_store::{Lease, Store};
 use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
@@ -188,11 +188,11 @@ impl Download {
     }
 
     /// Returns which *sections* (runs of consecutive chunks) have arrived, and so can be served to peers.
-    pub(crate) fn available_sections(&self) -> SectionAvailability {
+    pub(crate) fn available_sections(&self) -> HeldSections {
         match &self.state.borrow().sections {
-            Some(sections) if sections.is_full() => SectionAvailability::Complete,
-            Some(sections) => SectionAvailability::Partial(sections.clone()),
-            None => SectionAvailability::Nothing,
+            Some(sections) if sections.is_full() => HeldSections::Complete,
+            Some(sections) => HeldSections::Partial(sections.clone()),
+            None => HeldSections::Nothing,
         }
     }
 

@@ -14,7 +14,7 @@ use crate::fetch::download::remote::RemoteNar;
 use crate::fetch::download::spec::DownloadPurpose;
 use crate::fetch::source::race::reader::RaceReader;
 use crate::fetch::source::race::running::DownloadRace;
-use crate::fetch::source::race::sides::RaceSources;
+use crate::fetch::source::race::sides::RaceSides;
 use crate::metrics::Origin;
 
 /// Keeps a prefetch running: the download of a NAR that its client is expected to request soon.
@@ -28,7 +28,7 @@ impl PrefetchHandle {
     pub(crate) fn start(
         downloads: &Arc<Downloads>,
         nar: Arc<dyn RemoteNar>,
-        sides: Option<RaceSources>,
+        sides: Option<RaceSides>,
     ) -> Option<Self> {
         let purpose = DownloadPurpose::Ahead;
         Some(match sides {

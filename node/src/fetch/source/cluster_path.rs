@@ -11,7 +11,7 @@ use tokio::sync::Semaphore;
 
 use crate::caches::Cache;
 use crate::caches::announced_nar::AnnouncedNar;
-use crate::cluster::directory::provenance::ChunkReuseChecker;
+use crate::cluster::directory::provenance::NarProvenance;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::paths::planner::PathPlanner;
 use crate::cluster::requests::countersign::with_newest_signature;
@@ -33,7 +33,7 @@ pub(crate) struct ClusterPathFetcher {
     pub(crate) finder: Arc<PathFinder>,
     /// Decides which caches are entitled to a NAR's bytes, so that shared chunks cannot leak private data. It also
     /// tells whether a record's author is trusted for all caches, and whether a signer has *vouched* for its chunks.
-    pub(crate) provenance: Arc<ChunkReuseChecker>,
+    pub(crate) provenance: Arc<NarProvenance>,
     pub(crate) context: ClusterContext,
     /// Limits the copies that members have requested from this node. Each keeps its permit until it is stored.
     pub(crate) copy_permits: Arc<Semaphore>,

@@ -29,7 +29,7 @@ use crate::fetch::source::miss::Miss;
 use crate::fetch::source::public_caches::PublicCacheFinder;
 use crate::fetch::source::queue_positions::QueuePositions;
 use crate::fetch::source::race::choice::{HolderDistance, SpeedMeter};
-use crate::fetch::source::race::sides::RaceSources;
+use crate::fetch::source::race::sides::RaceSides;
 use crate::fetch::source::upstream::UpstreamSource;
 use crate::fetch::source::upstream::transfer::DelegationPolicy;
 use crate::fetch::source::{NarQuery, RemotePath};
@@ -83,7 +83,7 @@ impl RaceSourceFinder {
         &self,
         cache: &Arc<Cache>,
         path: &RemotePath,
-    ) -> Option<RaceSources> {
+    ) -> Option<RaceSides> {
         if !is_in_cluster(path) {
             return None;
         }
@@ -102,7 +102,7 @@ impl RaceSourceFinder {
         &self,
         cache: &Arc<Cache>,
         path: &RemotePath,
-    ) -> Option<RaceSources> {
+    ) -> Option<RaceSides> {
         if !is_in_cluster(path) || !self.is_from_upstream(cache, &path.info) {
             return None;
         }
@@ -118,7 +118,7 @@ impl RaceSourceFinder {
         cache: &Arc<Cache>,
         path: &RemotePath,
         public_cache: Arc<UpstreamSource>,
-    ) -> Option<RaceSources> {
+    ) -> Option<RaceSides> {
         if self.is_barred(cache, &path.info).await {
             return None;
         }
@@ -132,7 +132,7 @@ impl RaceSourceFinder {
         let meter = meters
             .entry((public_cache.public_url().cloned(), distance))
             .or_insert_with(|| Arc::new(Mutex::new(SpeedMeter::new(distance, Instant::now()))));
-        Some(RaceSources {
+        Some(RaceSides {
             finder: Arc::clone(&self.finder),
             queues: Arc::clone(&self.queues),
             members: Arc::clone(&path.nar),

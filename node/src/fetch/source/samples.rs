@@ -11,7 +11,7 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 
 use crate::caches::Cache;
-use crate::caches::samples::SubstitutionProbes;
+use crate::caches::samples::SamplePaths;
 use crate::fetch::download::active::Download;
 use crate::fetch::download::block::ReceivedBlock;
 use crate::fetch::download::error::DownloadError;
@@ -21,7 +21,7 @@ use crate::fetch::source::miss::Miss;
 use crate::fetch::source::{LookupFuture, NarQuery, PathSource, RemotePath};
 use crate::metrics::Origin;
 
-impl PathSource for SubstitutionProbes {
+impl PathSource for SamplePaths {
     fn find_path<'a>(&'a self, cache: &'a Arc<Cache>, hash: StorePathHash) -> LookupFuture<'a> {
         Box::pin(async move {
             let (info, bytes) = self.find(cache, &hash).ok_or(Miss::UNKNOWN)?;

@@ -30,7 +30,7 @@ use crate::cluster::slot::ClusterSlot;
 use crate::config::UpstreamConfig;
 use crate::fetch::source::miss::Miss;
 use crate::fetch::source::upstream::delegate::DelegateFinder;
-use crate::fetch::source::upstream::lookup::NarinfoFinder;
+use crate::fetch::source::upstream::lookup::NarinfoLookups;
 use crate::fetch::source::upstream::narinfo::FoundNarinfo;
 use crate::fetch::source::upstream::permits::DownloadPermits;
 use crate::fetch::source::upstream::server::{UpstreamServer, fetch_priorities};
@@ -51,7 +51,7 @@ pub(super) mod transfer;
 
 /// Finds paths at all upstreams for the resolver, or at one public cache for a race. Dropping it stops its lookups.
 pub(crate) struct UpstreamSource {
-    lookups: Arc<NarinfoFinder>,
+    lookups: Arc<NarinfoLookups>,
     context: Arc<UpstreamContext>,
     /// Limits the memory of the blobs (build logs and realisations) in flight, with one permit for each byte.
     blob_memory: Semaphore,
@@ -79,7 +79,7 @@ impl PathSource for UpstreamSource {
 }
 
 /// A background worker that fetches the upstreams' priorities. A failure shows in that upstream's status, not here.
-pub(crate) struct UpstreamPriorityFetcher(Arc<NarinfoFinder>);
+pub(crate) struct UpstreamPriorityFetcher(Arc<NarinfoLookups>);
 
 impl Worker for UpstreamPriorityFetcher {
     type Error = Infallible;
@@ -98,7 +98,7 @@ impl Worker for UpstreamPriorityFetcher {
 impl UpstreamSource {
     /// Creates the source, without sending a request. `metrics` are in the order of the configured upstreams.
     pub(crate) fn new(local: &LocalNode, metrics: Vec<UpstreamMetrics>) -> Self {
-        let lookups = Arc::new(NarinfoFinder::new(
+        let lookups = Arc::new(NarinfoLookups::new(
             &local.config,
             local.config.upstreams.iter().cloned().zip(metrics),
         ));
@@ -140,7 +140,8 @@ impl UpstreamSource {
             connect_timeout: PUBLIC_CONNECT_TIMEOUT,
             timeout: PUBLIC_TIMEOUT,
         };
-        let mut lookups = NarinfoFinder::new(&local.config, [(config, UpstreamMetrics::default())]);
+        let mut lookups =
+            NarinfoLookups::new(&local.config, [(config, UpstreamMetrics::default())]);
         // In a race, the client has its narinfo from the members already. A slow response thus delays no lookup, and
         // need not pause the public cache.
         lookups.deadline = PUBLIC_TIMEOUT;

@@ -23,7 +23,7 @@ use crate::jobs::bucket::backlog::WriteError;
 use crate::jobs::bucket::check::{BucketChecker, bucket_failure, collection_failure};
 use crate::jobs::bucket::collect::journal_cache::JournalCache;
 use crate::jobs::bucket::collect::run::CollectError;
-use crate::jobs::bucket::write_behind::BucketUploader;
+use crate::jobs::bucket::uploader::BucketUploader;
 use crate::jobs::gc::collect::POLL_INTERVAL;
 use crate::jobs::gc::retention::ExpiredPathSet;
 use crate::jobs::history::GcHistory;

@@ -22,11 +22,9 @@ use crate::bucket::journals::PAGE_LEN;
 use crate::bucket::outage::BucketAccessKind;
 use crate::cluster::directory::events::ClusterEvent;
 use crate::cluster::network::context::ClusterContext;
-use crate::jobs::bucket::journal_logs::{
-    JournalLogReader, KEEPERS_CONNECT_WITHIN, LogUpdateSource,
-};
+use crate::jobs::bucket::journal_logs::{JournalLogReader, KEEPERS_CONNECT_WITHIN, LogUpdateRoute};
 use crate::jobs::bucket::lost_paths::LostPathDetector;
-use crate::jobs::bucket::write_behind::BucketUploader;
+use crate::jobs::bucket::uploader::BucketUploader;
 use crate::sys::worker::Worker;
 
 /// The worker that refreshes the index on every member with a bucket. If the bucket cannot be read, it records an
@@ -79,7 +77,7 @@ impl BucketIndexer {
         if is_catching_up || self.refresh_at.elapsed() < KEEPERS_CONNECT_WITHIN {
             return Some(KEEPERS_CONNECT_WITHIN / 10);
         }
-        if LogUpdateSource::current(context) == LogUpdateSource::Bucket
+        if LogUpdateRoute::current(context) == LogUpdateRoute::Bucket
             || context.connected_keepers().is_empty()
         {
             return None;
@@ -165,7 +163,7 @@ impl Worker for BucketIndexer {
         }
         let mut pause = POLL_EVERY;
         let is_poll_due = self.poll_at <= Instant::now()
-            && LogUpdateSource::current(&self.writer.context) == LogUpdateSource::Bucket;
+            && LogUpdateRoute::current(&self.writer.context) == LogUpdateRoute::Bucket;
         if self.refresh_at <= Instant::now() || is_poll_due {
             self.poll_at = Instant::now() + POLL_EVERY;
             let outcome = self.refresh().await;

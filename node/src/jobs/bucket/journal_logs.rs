@@ -19,17 +19,17 @@ use attic_store::bucket::BucketError;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::bucket::journals::entry_number;
-use crate::bucket::refresh::{JournaledSegments, SAMPLE_LEN};
+use crate::bucket::refresh::{JournalSpan, SAMPLE_LEN};
 use crate::cluster::files::ClusterFiles;
 use crate::cluster::network::context::ClusterContext;
-use crate::jobs::bucket::missing_segments::UnappliedSegments;
-use crate::jobs::bucket::write_behind::BucketUploader;
+use crate::jobs::bucket::missing_segments::MissingSegments;
+use crate::jobs::bucket::uploader::BucketUploader;
 use crate::sys::file::{FileError, make_dir};
 use crate::sys::log::chain;
 
 /// The way by which new log records of the other keepers reach this node.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum LogUpdateSource {
+pub(super) enum LogUpdateRoute {
     /// The keepers are connected, or other members pass their records on.
     Members,
     /// Some keepers are offline. A connected keeper reads their journals, but it may have just started.
@@ -38,7 +38,7 @@ pub(super) enum LogUpdateSource {
     Bucket,
 }
 
-impl LogUpdateSource {
+impl LogUpdateRoute {
     /// Determines the source from the open connections. A keeper never relies on others to read the journals for it.
     pub(super) fn current(context: &ClusterContext) -> Self {
         let keepers = context.view.other_keepers_with_bucket();
@@ -70,7 +70,7 @@ pub(super) struct JournalLogReader {
     /// The positions that become valid once the replica has compared its logs with their keeper's.
     unconfirmed: BTreeMap<NodeId, String>,
     /// The segments that were read from the journals and that the replica does not have yet.
-    missing: UnappliedSegments,
+    missing: MissingSegments,
     has_unapplied: bool,
     former: Option<FormerJournal>,
     saved: BTreeMap<NodeId, String>,
@@ -82,7 +82,7 @@ pub(super) struct JournalLogReader {
 struct FormerJournal {
     keeper: NodeId,
     position: Option<String>,
-    missing: UnappliedSegments,
+    missing: MissingSegments,
     written: Vec<RecordId>,
 }
 
@@ -99,7 +99,7 @@ impl JournalLogReader {
             opened_at: Instant::now(),
             positions: saved.clone(),
             unconfirmed: BTreeMap::new(),
-            missing: UnappliedSegments::default(),
+            missing: MissingSegments::default(),
             has_unapplied: false,
             former: None,
             saved,
@@ -108,7 +108,7 @@ impl JournalLogReader {
     }
 
     /// Queues the segments of the entries that follow `span.after`. The position advances only if it has reached that.
-    pub(super) fn add(&mut self, span: JournaledSegments) {
+    pub(super) fn add(&mut self, span: JournalSpan) {
         for segment in decode(span.segments) {
             self.missing.add(&self.writer.context.view, &segment);
             self.has_unapplied = true;
@@ -145,7 +145,7 @@ impl JournalLogReader {
             let _ = timeout_at(self.opened_at + KEEPERS_CONNECT_WITHIN, connected).await;
         }
         self.confirm_positions();
-        let route = LogUpdateSource::current(&self.writer.context);
+        let route = LogUpdateRoute::current(&self.writer.context);
         let has_more = self.catch_up(keepers, route).await?;
         Ok(self.read_former_journals(former_keepers).await? || has_more)
     }
@@ -173,7 +173,7 @@ impl JournalLogReader {
                 position: self.positions.get(&keeper).map(|key| {
                     key_before_entry(&keeper, entry_number(key).saturating_sub(REREAD_ENTRIES))
                 }),
-                missing: UnappliedSegments::default(),
+                missing: MissingSegments::default(),
                 written: Vec::new(),
             }));
             let revoked_at = view.directory().revoked_at(keeper);
@@ -207,7 +207,7 @@ impl JournalLogReader {
     async fn catch_up(
         &mut self,
         keepers: &[NodeId],
-        route: LogUpdateSource,
+        route: LogUpdateRoute,
     ) -> Result<bool, BucketError> {
         let writer = Arc::clone(&self.writer);
         let context = &writer.context;
@@ -223,10 +223,10 @@ impl JournalLogReader {
                 continue;
             };
             let must_read = match route {
-                LogUpdateSource::Members => false,
+                LogUpdateRoute::Members => false,
                 // A newcomer relies on the connected keeper, which spares every CI job the search for a position.
-                LogUpdateSource::Both => position.is_some(),
-                LogUpdateSource::Bucket => true,
+                LogUpdateRoute::Both => position.is_some(),
+                LogUpdateRoute::Bucket => true,
             };
             if context.is_open(&keeper) {
                 self.compare_with(keeper, end).await;

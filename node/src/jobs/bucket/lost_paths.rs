@@ -13,7 +13,7 @@ use attic_p2p::copies::LogSyncState;
 use attic_p2p::ids::{NodeId, RecordId};
 use tokio::time::Instant;
 
-use crate::jobs::bucket::write_behind::BucketUploader;
+use crate::jobs::bucket::uploader::BucketUploader;
 use crate::sys::worker::CpuShare;
 
 /// Checks samples of durable records against the bucket's index. The `BucketIndexer` calls it at each refresh.

@@ -15,9 +15,9 @@ use crate::cluster::replica::writer::LogWriter;
 ///
 /// **Memory**: the set takes as much memory as its segments will take on disk.
 #[derive(Default)]
-pub(super) struct UnappliedSegments(BTreeMap<(NodeId, u64), Bytes>);
+pub(super) struct MissingSegments(BTreeMap<(NodeId, u64), Bytes>);
 
-impl UnappliedSegments {
+impl MissingSegments {
     /// Keeps the segment if it is missing from the logs. A revoked member's segment is kept too, so the caller must
     /// know that a keeper has journaled it.
     pub(super) fn add(&mut self, view: &DirectoryView, segment: &Segment) {

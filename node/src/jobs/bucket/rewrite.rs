@@ -15,9 +15,9 @@ use attic_store::manifest::Manifest;
 use crate::caches::announced_nar::AnnouncedNar;
 use crate::cluster::directory::view::PathKey;
 use crate::jobs::bucket::backlog::WriteError;
-use crate::jobs::bucket::missing_nars::download;
+use crate::jobs::bucket::nar_downloader::download;
 use crate::jobs::bucket::packing::PathToUpload;
-use crate::jobs::bucket::write_behind::{BucketUploader, PrepareOutcome};
+use crate::jobs::bucket::uploader::{BucketUploader, PrepareOutcome};
 
 impl BucketUploader {
     /// Rewrites durable paths so that they need no pack in `excluded`, and skips those that are unavailable. Returns

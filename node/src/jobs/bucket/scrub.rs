@@ -26,7 +26,7 @@ use crate::cluster::files::ClusterFiles;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::request::ReportDamagedPacks;
 use crate::jobs::bucket::collect::BucketCollector;
-use crate::jobs::bucket::write_behind::BucketUploader;
+use crate::jobs::bucket::uploader::BucketUploader;
 use crate::sys::file::FileError;
 use crate::sys::log::chain;
 use crate::sys::task::blocking;

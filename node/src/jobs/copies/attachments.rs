@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use attic_p2p::copies::{CacheMembers, KeepReply, SearchReason};
+use attic_p2p::copies::{CacheMembers, KeepReply, SearchGoal};
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::record::{Attachment, CopyPolicy};
 use attic_store::StorePathHash;
@@ -118,7 +118,7 @@ impl AttachmentCopier {
         mut hashes: Vec<StorePathHash>,
     ) -> Result<Vec<StorePathHash>, LogChangeError> {
         let paths: Vec<PathKey> = hashes.iter().map(|hash| (id, *hash)).collect();
-        let untaken = self.hand_over(&paths, SearchReason::Evict).await?;
+        let untaken = self.hand_over(&paths, SearchGoal::Evict).await?;
         hashes.retain(|hash| untaken.iter().all(|item| item.path != (id, *hash)));
         if let Some(cache) = self.context.local.caches.find_shared(&id) {
             self.blocking(move |copier| copier.context.local.store.detach(&cache.name, &hashes))
@@ -190,7 +190,7 @@ impl AttachmentCopier {
     pub(crate) async fn hand_over(
         self: &Arc<Self>,
         paths: &[PathKey],
-        reason: SearchReason,
+        reason: SearchGoal,
     ) -> Result<Vec<UntransferredAttachment>, LogChangeError> {
         let paths = paths.to_vec();
         let offer = self.blocking(move |copier| copier.offer(&paths)).await?;
@@ -205,7 +205,7 @@ impl AttachmentCopier {
                     let request = KeepAttachmentsRequest {
                         cache: id,
                         attachments: attachments.collect(),
-                        is_parting: reason == SearchReason::Leave,
+                        is_parting: reason == SearchGoal::Leave,
                     };
                     self.request_takeover(&members, node, request)
                 });

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_p2p::copies::{KeepReply, PromiseSearch, SearchReason};
+use attic_p2p::copies::{KeepReply, PromiseSearch, SearchGoal};
 use attic_p2p::ids::CacheId;
 use attic_store::{CapThreshold, CollectionOptions, Store, StoreError, StorePathHash};
 
@@ -64,7 +64,7 @@ impl HandoverJob {
                     paths.iter().map(|path| (path.version, path.len)).collect();
                 let versions = lens.keys().copied().collect();
                 let searched =
-                    hand_over_batch(&self.responder, id, versions, SearchReason::Evict).await;
+                    hand_over_batch(&self.responder, id, versions, SearchGoal::Evict).await;
                 for (version, search) in searched {
                     if search.successor_of_handover().is_some() {
                         round.freed_bytes += lens[&version];
@@ -208,7 +208,7 @@ pub(super) async fn hand_over_batch(
     responder: &Arc<PromiseResponder>,
     id: CacheId,
     versions: Vec<PathVersion>,
-    goal: SearchReason,
+    goal: SearchGoal,
 ) -> Vec<(PathVersion, PromiseSearch)> {
     let promises = &responder.promises;
     let Some(cache) = promises.context.local.caches.find_shared(&id) else {

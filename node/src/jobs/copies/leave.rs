@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use attic_p2p::control::REQUEST_DEADLINE;
-use attic_p2p::copies::{KeepReply, SearchReason};
+use attic_p2p::copies::{KeepReply, SearchGoal};
 use attic_p2p::ids::CacheId;
 use attic_p2p::progress::{QUOTA_BYTES, RATE_SPAN};
 use attic_store::StoreError;
@@ -80,7 +80,7 @@ pub(crate) async fn hand_over_all(
         && !promises.context.connected().is_empty()
     {
         for (id, paths) in &mut transfers {
-            let requester = PromiseRequester::new(Arc::clone(responder), *id, SearchReason::Leave);
+            let requester = PromiseRequester::new(Arc::clone(responder), *id, SearchGoal::Leave);
             let mut waiting = Vec::new();
             for batch in paths.chunks(HASHES_MAX) {
                 if !progress.has_time_left() {
@@ -130,7 +130,7 @@ pub(crate) async fn hand_over_attachments(
     let mut progress = ProgressTimeout::new(exchange);
     let mut refused = BTreeSet::new();
     loop {
-        let unmoved = copier.hand_over(&paths, SearchReason::Leave).await?;
+        let unmoved = copier.hand_over(&paths, SearchGoal::Leave).await?;
         let in_transfer: BTreeSet<PathKey> = unmoved
             .iter()
             .filter(|unmoved| unmoved.is_in_transfer)

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_p2p::copies::{KeepReply, PathAction, PlanTrigger, SearchReason, SweepDepth};
+use attic_p2p::copies::{KeepReply, PathAction, PlanTrigger, SearchGoal, SweepDepth};
 use attic_p2p::ids::CacheId;
 use attic_store::{Backoff, StorePathHash};
 use tokio::time::{Instant, sleep};
@@ -133,7 +133,7 @@ impl PathQueueWorker {
 
     /// Groups the actions by kind, because one request can name many paths, and executes them.
     async fn execute_actions(&self, id: CacheId, remaining: DeferredActions) -> RetryBackoffByPath {
-        let mut batch = PathsByAction::default();
+        let mut batch = ActionBatch::default();
         let mut unwanted = Vec::new();
         let mut retries = RetryBackoffByPath::new();
         for (hash, action) in remaining {
@@ -171,11 +171,11 @@ impl PathQueueWorker {
     }
 
     /// Returns the paths that need a retry. Paths that still have too few copies are left to a sweep instead.
-    async fn run_requests(&self, id: CacheId, batch: PathsByAction) -> Vec<StorePathHash> {
+    async fn run_requests(&self, id: CacheId, batch: ActionBatch) -> Vec<StorePathHash> {
         let mut unfinished = Vec::new();
         if !batch.missing_copies.is_empty() {
             let requester =
-                PromiseRequester::new(Arc::clone(&self.responder), id, SearchReason::Repair);
+                PromiseRequester::new(Arc::clone(&self.responder), id, SearchGoal::Repair);
             for versions in batch.missing_copies.chunks(HASHES_MAX) {
                 requester.search(versions).await;
             }
@@ -209,7 +209,7 @@ impl PathQueueWorker {
             .map(|version| (version.hash, &SOON))
             .collect();
         let mut taken = Vec::new();
-        let searched = hand_over_batch(&self.responder, id, versions, SearchReason::Yield).await;
+        let searched = hand_over_batch(&self.responder, id, versions, SearchGoal::Yield).await;
         for (version, search) in searched {
             if search.successor_of_handover().is_some() {
                 taken.push(version.hash);
@@ -229,7 +229,7 @@ impl PathQueueWorker {
 }
 
 #[derive(Default)]
-struct PathsByAction {
+struct ActionBatch {
     missing_copies: Vec<PathVersion>,
     rivals: Vec<PathVersion>,
     /// The attachments of these paths must be announced, and those of `only_attachments` handed over and deleted.

@@ -8,7 +8,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_p2p::copies::{KeepReply, PathAction, PlanTrigger, PromiseSearch, SearchReason};
+use attic_p2p::copies::{KeepReply, PathAction, PlanTrigger, PromiseSearch, SearchGoal};
 use attic_p2p::ids::CacheId;
 use attic_p2p::record::CopyPolicy;
 use attic_store::StorePathHash;
@@ -80,7 +80,7 @@ impl CopyRepairer {
     }
 
     fn requester(&self, id: CacheId) -> PromiseRequester {
-        PromiseRequester::new(Arc::clone(&self.responder), id, SearchReason::Repair)
+        PromiseRequester::new(Arc::clone(&self.responder), id, SearchGoal::Repair)
     }
 
     /// Requests copies of the paths that still need them according to the planner, which compares each stored path with

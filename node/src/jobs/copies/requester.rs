@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use attic_p2p::copies::{CacheMembers, KeepReply, PromiseSearch, SearchReason};
+use attic_p2p::copies::{CacheMembers, KeepReply, PromiseSearch, SearchGoal};
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_store::StorePathHash;
 use futures::future::join_all;
@@ -29,16 +29,12 @@ use crate::sys::task::blocking;
 pub(crate) struct PromiseRequester {
     responder: Arc<PromiseResponder>,
     cache: CacheId,
-    goal: SearchReason,
+    goal: SearchGoal,
     recent_refusals: Mutex<BTreeMap<NodeId, (KeepReply, Instant)>>,
 }
 
 impl PromiseRequester {
-    pub(crate) fn new(
-        responder: Arc<PromiseResponder>,
-        cache: CacheId,
-        goal: SearchReason,
-    ) -> Self {
+    pub(crate) fn new(responder: Arc<PromiseResponder>, cache: CacheId, goal: SearchGoal) -> Self {
         Self {
             responder,
             cache,
@@ -73,7 +69,7 @@ impl PromiseRequester {
         }
         let context = &self.responder.context;
         let cache = self.cache;
-        let is_handover = self.goal != SearchReason::Repair;
+        let is_handover = self.goal != SearchGoal::Repair;
         // The member that takes over must have read the members' logs up to these positions, to know these paths.
         let mut frontiers = Vec::new();
         if is_handover {
@@ -191,7 +187,7 @@ pub(super) async fn begin_searches(
     promises: &Arc<PromiseLedger>,
     cache: CacheId,
     versions: Vec<PathVersion>,
-    goal: SearchReason,
+    goal: SearchGoal,
 ) -> (CacheMembers, Vec<PromiseSearch>) {
     let started = promises.blocking(move |promises| {
         let counter = promises.copy_counter(cache);

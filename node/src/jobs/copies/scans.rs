@@ -1,4 +1,4 @@
-//! Runs the periodic scans of all paths. A *sweep* by the [`StoreReconciler`] finds stored paths that differ from the
+//! Runs the periodic scans of all paths. A *sweep* by the [`StoreSweeper`] finds stored paths that differ from the
 //! members' *logs* (their replicated lists of changes), and the [`ReplicationMonitor`] finds paths with too few copies.
 
 use std::sync::Arc;
@@ -12,14 +12,14 @@ use crate::cluster::replica::change_error::LogChangeError;
 use crate::cluster::replica::writer::HasLogWriter;
 use crate::jobs::copies::monitor::ReplicationMonitor;
 use crate::jobs::copies::schedule::RepairSchedule;
-use crate::jobs::copies::sweep::StoreReconciler;
+use crate::jobs::copies::sweep::StoreSweeper;
 use crate::sys::clock::until_next_second;
 use crate::sys::worker::Worker;
 
 /// The worker that runs both scans in turn, so that only one runs at a time.
 pub(super) struct PathScanWorker {
     planner: Arc<PathPlanner>,
-    sweeper: StoreReconciler,
+    sweeper: StoreSweeper,
     monitor: ReplicationMonitor,
     /// Whether the first step has run. That step waits until this node's queued records are written, and completes the
     /// removals of paths that members of older releases have left unfinished.
@@ -30,7 +30,7 @@ impl PathScanWorker {
     pub(super) fn new(planner: &Arc<PathPlanner>, monitor: ReplicationMonitor) -> Self {
         Self {
             planner: Arc::clone(planner),
-            sweeper: StoreReconciler::new(planner),
+            sweeper: StoreSweeper::new(planner),
             monitor,
             has_started: false,
         }

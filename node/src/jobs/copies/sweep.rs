@@ -18,7 +18,7 @@ use crate::cluster::replica::writer::HasLogWriter;
 use crate::sys::worker::CpuShare;
 
 /// Runs the requested sweeps for the scan worker in `scans.rs`, with a rest after each to limit the CPU use.
-pub(super) struct StoreReconciler {
+pub(super) struct StoreSweeper {
     planner: Arc<PathPlanner>,
     last_seen: Option<StoreChangeMarker>,
     last_sweep: LastSweep,
@@ -39,7 +39,7 @@ struct LastSweep {
     took: Duration,
 }
 
-impl StoreReconciler {
+impl StoreSweeper {
     pub(super) fn new(planner: &Arc<PathPlanner>) -> Self {
         Self {
             planner: Arc::clone(planner),

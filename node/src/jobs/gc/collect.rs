@@ -15,12 +15,12 @@ use crate::cluster::network::context::ClusterContext;
 use crate::cluster::paths::retention::uses::{ExpireError, HOUR};
 use crate::cluster::replica::change_error::log_failure;
 use crate::jobs::attach::detach_evicted;
+use crate::jobs::context::JobContext;
 use crate::jobs::gc::clock::clock_ahead;
 use crate::jobs::gc::ended_ci_jobs::forget_ended_ci_jobs;
 use crate::jobs::gc::retention::{
     ExpireOptions, ExpiredPathSet, ExpiryReport, UseAnnounceSchedule, expire, needs_clock_check,
 };
-use crate::jobs::state::JobContext;
 use crate::local_node::LocalNode;
 use crate::sys::task::blocking;
 use crate::sys::worker::{CpuShare, Worker};

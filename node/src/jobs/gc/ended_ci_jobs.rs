@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_p2p::directory::CiRecordsToCopy;
+use attic_p2p::directory::RecordsToRepeat;
 use attic_p2p::ids::NodeId;
 use attic_p2p::membership::ended_jobs::EndedJobs;
 use attic_p2p::membership::genesis::ClusterKey;
@@ -17,8 +17,8 @@ use crate::cluster::deletion::may_delete;
 use crate::cluster::membership::members::now;
 use crate::cluster::replica::change_error::LogChangeError;
 use crate::cluster::replica::writer::{CommitError, HasLogWriter, PendingCommit};
+use crate::jobs::context::JobClusterParts;
 use crate::jobs::gc::clock::clock_ahead;
-use crate::jobs::state::JobClusterParts;
 use crate::sys::log::chain;
 
 /// Drops the logs of ended jobs, if this node is an administrator. With `by_turn`, only the connected
@@ -105,10 +105,10 @@ fn forget_jobs(
 }
 
 /// Returns the jobs whose logs can be dropped now, and the records that must be repeated before the others can.
-fn partition_jobs(cluster: &JobClusterParts, jobs: &[NodeId]) -> (Vec<NodeId>, CiRecordsToCopy) {
+fn partition_jobs(cluster: &JobClusterParts, jobs: &[NodeId]) -> (Vec<NodeId>, RecordsToRepeat) {
     let view = &cluster.context.view;
     let mut forgettable = Vec::new();
-    let mut repeats = CiRecordsToCopy::default();
+    let mut repeats = RecordsToRepeat::default();
     for &job in jobs {
         match view.read(|directory, log| directory.collect_repeats(log, view.me, job, &mut repeats))
         {
@@ -124,7 +124,7 @@ fn partition_jobs(cluster: &JobClusterParts, jobs: &[NodeId]) -> (Vec<NodeId>, C
 
 fn republish(
     cluster: &JobClusterParts,
-    repeats: CiRecordsToCopy,
+    repeats: RecordsToRepeat,
 ) -> Result<PendingCommit, LogChangeError> {
     let writer = &cluster.parts.writer;
     let caches = &cluster.context.local.caches;

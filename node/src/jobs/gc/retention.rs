@@ -30,7 +30,7 @@ use crate::caches::{Cache, SharedCache};
 use crate::cluster::deletion::{DeletionBlocked, may_delete};
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::paths::retention::uses::{ExpireError, HOUR, touch_interval};
-use crate::jobs::state::{JobClusterParts, JobContext};
+use crate::jobs::context::{JobClusterParts, JobContext};
 use crate::local_node::{LocalNode, retention_period};
 use crate::sys::clock::unix_now;
 

@@ -2,7 +2,7 @@
 //! *log*, which all members read. A *note* is a record with only signatures. Unlike a new path record, it does not
 //! require the node to have the NAR, and cannot bring back a removed path.
 
-use attic_p2p::record::{AddedPathSignatures, AddedSignatures, PathRecord, Record};
+use attic_p2p::record::{AddedPathSignatures, PathRecord, Record, SignatureNotes};
 use attic_store::PathInfo;
 
 use crate::caches::SharedCache;
@@ -44,7 +44,7 @@ pub(crate) fn write_notes(
     }
     let mut commit = PendingCommit::default();
     for paths in notes.chunks(NOTES_MAX) {
-        let notes = AddedSignatures {
+        let notes = SignatureNotes {
             cache: cache.id,
             ended_keys: Vec::new(),
             paths: paths.to_vec(),

@@ -21,8 +21,8 @@ use crate::caches::signatures::{is_signed, sign, without_signatures};
 use crate::caches::{Cache, SharedCache};
 use crate::cluster::replica::change_error::LogChangeError;
 use crate::cluster::replica::writer::{HasLogWriter, PendingCommit};
+use crate::jobs::context::{JobClusterParts, JobContext};
 use crate::jobs::keys::notes::write_notes;
-use crate::jobs::state::{JobClusterParts, JobContext};
 use crate::sys::clock::{until_next_idle_poll, until_next_second};
 use crate::sys::worker::Worker;
 

@@ -8,7 +8,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_p2p::record::{AddedSignatures, Record};
+use attic_p2p::record::{Record, SignatureNotes};
 use attic_store::{PublicKey, SecretKey, StorePathHash, TrustedKeys};
 use tokio::time::{Instant, timeout};
 
@@ -19,10 +19,10 @@ use crate::caches::{Cache, CacheError, SharedCache};
 use crate::cluster::directory::events::ClusterEvent;
 use crate::cluster::replica::change_error::LogChangeError;
 use crate::cluster::replica::writer::{HasLogWriter, LogWriter, PendingCommit};
+use crate::jobs::context::{JobClusterParts, JobContext};
 use crate::jobs::keys::fetch_all::fetch_all;
 use crate::jobs::keys::notes::write_notes;
 use crate::jobs::keys::resign::is_by;
-use crate::jobs::state::{JobClusterParts, JobContext};
 use crate::local_node::LocalNode;
 use crate::sys::clock::{unix_now, until_next_idle_poll, until_next_second};
 use crate::sys::task::blocking;
@@ -233,7 +233,7 @@ impl SharedCacheKeyRetirer {
     /// Tells the members that the keys have ended, and removes them from the local paths and the cache's settings.
     fn finish(&self) -> Result<(), LogChangeError> {
         let ended_keys = self.keys.iter().map(|key| key.name().to_owned()).collect();
-        let notes = AddedSignatures {
+        let notes = SignatureNotes {
             cache: self.cache.id,
             ended_keys,
             paths: Vec::new(),

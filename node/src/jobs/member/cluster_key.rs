@@ -16,20 +16,20 @@ use crate::cluster::files::ClusterFileError;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::request::{CheckIsAdmin, FetchClusterKey};
 use crate::cluster::replica::change_error::log_failure;
-use crate::cluster::replica::member_records::MemberAnnouncer;
+use crate::cluster::replica::member_records::MemberRecords;
 use crate::cluster::replica::writer::HasLogWriter;
 use crate::sys::worker::{UNTIL_WOKEN, Worker};
 
 /// The worker that fetches the key after a promotion, and deletes it after a demotion once another administrator has
 /// confirmed that it has the key. It also withdraws the *tickets* (invitations) of revoked nodes, so none can rejoin.
 pub(super) struct ClusterKeyWorker {
-    records: Arc<MemberAnnouncer>,
+    records: Arc<MemberRecords>,
     context: ClusterContext,
     changes: EventSubscription,
 }
 
 impl ClusterKeyWorker {
-    pub(super) fn new(records: &Arc<MemberAnnouncer>, context: &ClusterContext) -> Self {
+    pub(super) fn new(records: &Arc<MemberRecords>, context: &ClusterContext) -> Self {
         Self {
             records: Arc::clone(records),
             context: context.clone(),
@@ -73,7 +73,7 @@ impl Worker for ClusterKeyWorker {
     }
 }
 
-fn due_key_action(records: &MemberAnnouncer) -> Option<ClusterKeyAction> {
+fn due_key_action(records: &MemberRecords) -> Option<ClusterKeyAction> {
     let members = &records.members;
     let me = records.view.me;
     let has_other_admin = records.view.admins().iter().any(|node| *node != me);
@@ -90,7 +90,7 @@ fn due_key_action(records: &MemberAnnouncer) -> Option<ClusterKeyAction> {
 
 /// Makes this node an administrator with the key that it has, after founding the cluster or when no administrator is
 /// left. It grants itself all caches and the role `Keeper`, which may write the cluster's S3 bucket.
-fn claim_admin_rights(records: &MemberAnnouncer) -> Result<(), ClusterFileError> {
+fn claim_admin_rights(records: &MemberRecords) -> Result<(), ClusterFileError> {
     let members = &records.members;
     if let Some(key) = members.cluster_key() {
         let all = (Role::Keeper, Scopes::all());
@@ -103,7 +103,7 @@ fn claim_admin_rights(records: &MemberAnnouncer) -> Result<(), ClusterFileError>
 
 /// Requests the key from peers until one sends it, and then renews this node's certificate with its new rights.
 async fn fetch_cluster_key(
-    records: &Arc<MemberAnnouncer>,
+    records: &Arc<MemberRecords>,
     context: &ClusterContext,
 ) -> Result<(), ClusterFileError> {
     // All peers with a record of rights are queried, because a former administrator may be the only one with the key.

@@ -11,7 +11,7 @@ use attic_p2p::ids::NodeId;
 
 use crate::cluster::directory::events::{ClusterEvent, EventSubscription};
 use crate::cluster::network::context::ClusterContext;
-use crate::cluster::replica::member_records::MemberAnnouncer;
+use crate::cluster::replica::member_records::MemberRecords;
 use crate::cluster::replica::writer::HasLogWriter;
 use crate::sys::clock::until_next_second;
 use crate::sys::task::blocking;
@@ -20,14 +20,14 @@ use crate::sys::worker::{UNTIL_WOKEN, Worker};
 /// When a pause begins or ends, this worker calls `introduce`. That appends a *presence record*, a heartbeat with this
 /// member's state, to its *log*, the list of changes that all members read.
 pub(super) struct PauseAnnouncer {
-    records: Arc<MemberAnnouncer>,
+    records: Arc<MemberRecords>,
     context: ClusterContext,
     changes: EventSubscription,
     was_paused: bool,
 }
 
 impl PauseAnnouncer {
-    pub(super) fn new(records: &Arc<MemberAnnouncer>, context: &ClusterContext) -> Self {
+    pub(super) fn new(records: &Arc<MemberRecords>, context: &ClusterContext) -> Self {
         Self {
             records: Arc::clone(records),
             context: context.clone(),
@@ -49,7 +49,7 @@ impl Worker for PauseAnnouncer {
         if is_paused != self.was_paused {
             // The new presence record is compared with the last one in the log, so queued records are awaited.
             self.records.writer.written().await;
-            self.records.blocking(MemberAnnouncer::introduce).await;
+            self.records.blocking(MemberRecords::introduce).await;
             self.was_paused = is_paused;
         }
         // The worker polls, because neither the command `nix-store.pause-when` nor a timed pause's end sends an event.

@@ -12,7 +12,7 @@ use crate::cluster::network::addresses::AddressBook;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::names::NodeNames;
 use crate::cluster::replica::change_error::LogChangeError;
-use crate::cluster::replica::member_records::MemberAnnouncer;
+use crate::cluster::replica::member_records::MemberRecords;
 use crate::cluster::replica::writer::HasLogWriter;
 use crate::cluster::start::LogWritingComponents;
 use crate::sys::clock::unix_now;
@@ -22,7 +22,7 @@ use crate::sys::worker::Worker;
 /// The worker that saves peers' addresses to a file, and keeps this node's membership current with [`update_records`].
 pub(super) struct MembershipUpkeepWorker {
     /// Writes this node's membership records to its replicated log, and gives access to the cluster's files.
-    records: Arc<MemberAnnouncer>,
+    records: Arc<MemberRecords>,
     addresses: Arc<AddressBook>,
     saved: Vec<Multiaddr>,
     has_begun: bool,
@@ -43,7 +43,7 @@ impl MembershipUpkeepWorker {
         if addresses != self.saved {
             let text: String = addresses.iter().map(|peer| format!("{peer}\n")).collect();
             let save =
-                move |records: &MemberAnnouncer| records.members.files.write_text(PEERS, &text);
+                move |records: &MemberRecords| records.members.files.write_text(PEERS, &text);
             self.records.blocking(save).await?;
             self.saved = addresses;
         }
@@ -83,7 +83,7 @@ impl Worker for MembershipUpkeepWorker {
 /// Renews this node's certificate when due, and publishes it and a periodic sign of life in its log (`introduce`). It
 /// then appends the *unlogged* records: revocations learnt and rights granted in handshakes, so far only in memory.
 /// On a node that has the key that admits members, it also refreshes that key's backup file.
-fn update_records(records: &MemberAnnouncer) -> Result<(), LogChangeError> {
+fn update_records(records: &MemberRecords) -> Result<(), LogChangeError> {
     // The cluster forgets removals of paths after a while. A node that was offline for longer must not announce its old
     // paths again, which could bring removed ones back. The absence is saved so that this still holds after a restart.
     if records.view.may_have_missed_removals() {
@@ -98,7 +98,7 @@ fn update_records(records: &MemberAnnouncer) -> Result<(), LogChangeError> {
 
 /// The worker that saves peers' names soon after they connect, as they may be offline when this node restarts.
 pub(super) struct PeerNameSaver {
-    records: Arc<MemberAnnouncer>,
+    records: Arc<MemberRecords>,
     context: ClusterContext,
     names: Arc<NodeNames>,
     new_peers: EventSubscription,
@@ -110,7 +110,7 @@ pub(super) struct PeerNameSaver {
 
 impl PeerNameSaver {
     pub(super) fn new(
-        records: &Arc<MemberAnnouncer>,
+        records: &Arc<MemberRecords>,
         context: &ClusterContext,
         names: &Arc<NodeNames>,
     ) -> Self {
@@ -148,7 +148,7 @@ impl Worker for PeerNameSaver {
         self.unsaved = unwritten.or(self.unsaved.take());
         if let Some(text) = self.unsaved.clone() {
             let save =
-                move |records: &MemberAnnouncer| records.members.files.write_text(NAMES, &text);
+                move |records: &MemberRecords| records.members.files.write_text(NAMES, &text);
             self.records.blocking(save).await?;
             self.unsaved = None;
         }

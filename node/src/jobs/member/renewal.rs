@@ -17,14 +17,14 @@ use crate::cluster::directory::events::{ClusterEvent, EventSubscription};
 use crate::cluster::membership::members::{MembershipState, now};
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::request::RenewCertificate;
-use crate::cluster::replica::member_records::MemberAnnouncer;
+use crate::cluster::replica::member_records::MemberRecords;
 use crate::cluster::replica::writer::HasLogWriter;
 use crate::sys::task::blocking;
 use crate::sys::worker::Worker;
 
 /// The worker that requests a renewal when one is due, and publishes each new certificate (`introduce`) to the members.
 pub(super) struct CertificateRenewer {
-    records: Arc<MemberAnnouncer>,
+    records: Arc<MemberRecords>,
     context: ClusterContext,
     changes: EventSubscription,
     /// Whether there is a new certificate that is not yet in this node's log, from which the other members learn it.
@@ -32,7 +32,7 @@ pub(super) struct CertificateRenewer {
 }
 
 impl CertificateRenewer {
-    pub(super) fn new(records: &Arc<MemberAnnouncer>, context: &ClusterContext) -> Self {
+    pub(super) fn new(records: &Arc<MemberRecords>, context: &ClusterContext) -> Self {
         Self {
             records: Arc::clone(records),
             context: context.clone(),
@@ -51,7 +51,7 @@ impl Worker for CertificateRenewer {
 
     async fn step(&mut self) -> Result<Duration, Infallible> {
         if std::mem::take(&mut self.is_renewed) {
-            self.records.blocking(MemberAnnouncer::introduce).await;
+            self.records.blocking(MemberRecords::introduce).await;
             // Some nodes may have refused the old certificate.
             self.context.network.redial_all().await;
         }

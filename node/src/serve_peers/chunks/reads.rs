@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use attic_p2p::ids::ManifestId;
 use attic_p2p::provider::{LocalCopy, ProviderEvent, ProviderTaskId};
-use attic_p2p::wire::{ChunkedNarId, NarLayout, SectionAvailability};
+use attic_p2p::wire::{ChunkedNarId, HeldSections, NarLayout};
 use attic_store::chunker::CHUNK_LEN_MAX;
 use attic_store::{BLOCK_LEN, NarReader, Store, StoreError};
 use bytes::Bytes;
@@ -69,7 +69,7 @@ pub(super) fn look_up(
     let local_copy = LocalCopy {
         is_remote: false,
         layout: Arc::new(NarLayout::from_manifest(reader.manifest()).ok()?),
-        have: SectionAvailability::Complete,
+        have: HeldSections::Complete,
         manifest: reader.manifest().encode().into(),
     };
     let location = NarLocation::Store(Arc::new(reader));
@@ -98,7 +98,7 @@ impl OpenNar {
     ) -> Option<Self> {
         if let Some(known) = known
             && matches!(known.location, NarLocation::Bucket(_))
-            && known.local_copy.have == SectionAvailability::Complete
+            && known.local_copy.have == HeldSections::Complete
         {
             return Some(known);
         }

@@ -16,7 +16,7 @@ use attic_store::record::Pin;
 use attic_store::{PathInfo, StoreError, StorePath, StorePathHash};
 
 use crate::api::failure::Failure;
-use crate::api::inspect::{LifetimeSummary, LifetimesByPath, PathExpiry, PathKeepReasons};
+use crate::api::inspect::{LifetimeSummary, LifetimesByPath, PathExpiry, PathLifetime};
 use crate::auth::Caller;
 use crate::caches::{Cache, SharedCache};
 use crate::jobs::gc::retention::expires_at;
@@ -30,7 +30,7 @@ pub(super) fn path_lifetime(
     caller: &Caller,
     cache: &Cache,
     path: &StorePath,
-) -> Result<PathKeepReasons, Failure> {
+) -> Result<PathLifetime, Failure> {
     let period = retention_period(&services.local, cache);
     let inherits_uses =
         period.is_some() && cache.settings.scope() == ExpiryProtectionScope::Closure;
@@ -70,7 +70,7 @@ pub(super) fn path_lifetime(
     let reference_count = (referrers.len() + pins.len()) as u64;
     referrers.sort_unstable_by(|a, b| (a.name(), a).cmp(&(b.name(), b)));
     referrers.truncate(REFERRERS_LISTED_MAX);
-    Ok(PathKeepReasons {
+    Ok(PathLifetime {
         reference_count,
         referrers,
         pins,

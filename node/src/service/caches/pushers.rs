@@ -12,7 +12,7 @@ use attic_store::record::PathRow;
 use attic_store::{PathInfo, StoreError};
 
 use crate::api::failure::Failure;
-use crate::api::pushers::{MemberPushes, NodeIdAndName, PusherView};
+use crate::api::pushers::{KnownNode, MemberPushes, PusherView};
 use crate::auth::Caller;
 use crate::caches::push::PushAttribution;
 use crate::caches::{Cache, SharedCache};
@@ -121,10 +121,7 @@ impl Services {
 }
 
 /// Lists all members, even revoked ones, and every node that a record of the cache names. Reads every record.
-pub(crate) fn known_nodes(
-    services: &Services,
-    cache: &Cache,
-) -> Result<Vec<NodeIdAndName>, Failure> {
+pub(crate) fn known_nodes(services: &Services, cache: &Cache) -> Result<Vec<KnownNode>, Failure> {
     let (shared, cluster) = require_shared(services, cache)?;
     let mut nodes: BTreeSet<NodeId> = cluster.names.nodes().into_iter().collect();
     nodes.extend(cluster.view.directory().members().map(|member| member.node));
@@ -135,13 +132,13 @@ pub(crate) fn known_nodes(
             let record = cluster.view.path_at(dot);
             for pusher in record.iter().flat_map(|record| record.pushers.iter()) {
                 let PusherView { node, name, .. } = services.pusher_view(pusher);
-                known.insert(NodeIdAndName { node, name });
+                known.insert(KnownNode { node, name });
             }
         }
     }
     for node in nodes {
         let name = services.name_of(node);
-        known.insert(NodeIdAndName { node, name });
+        known.insert(KnownNode { node, name });
     }
     Ok(known.into_iter().collect())
 }

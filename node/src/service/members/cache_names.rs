@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use attic_p2p::directory::{DirectoryEvent, fallback_names};
+use attic_p2p::directory::{DirectoryChange, fallback_names};
 
 use crate::api::cluster::RenamedCache;
 use crate::api::failure::Failure;
@@ -30,7 +30,7 @@ pub(crate) async fn adopt_caches(
         applier.run_steps(&[ApplyStep::Caches, ApplyStep::SigningKeys, ApplyStep::Rejoin])?;
         cluster.members.files.finish_joining()?;
         // The event loop has skipped the changes of caches that were not adopted yet, so all are applied again.
-        apply_changes(&cluster, vec![DirectoryEvent::Everything]);
+        apply_changes(&cluster, vec![DirectoryChange::Everything]);
         Ok(changes)
     });
     adopted.await

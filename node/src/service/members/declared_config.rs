@@ -19,7 +19,7 @@ use crate::service::errors::ticket_failure;
 use crate::service::members::joining::enter_or_wait;
 use crate::service::state::join_state::JoinState;
 use crate::service::state::ticket_file::{has_unused_ticket, read_ticket};
-use crate::sys::file::{FileMode, read_secret, replace_file};
+use crate::sys::file::{FileSecrecy, read_secret, replace_file};
 use crate::sys::log::chain;
 use crate::sys::worker::{UNTIL_WOKEN, Worker};
 
@@ -115,7 +115,7 @@ impl ConfigApplier {
             );
         }
         services
-            .blocking(move |_| replace_file(&hash_file, &hash, FileMode::Public))
+            .blocking(move |_| replace_file(&hash_file, &hash, FileSecrecy::Public))
             .await
             .map_err(|error| chain(&error))
     }

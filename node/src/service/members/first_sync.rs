@@ -15,7 +15,7 @@ use crate::api::cluster::JOIN_INCOMPLETE;
 use crate::api::failure::Failure;
 use crate::cluster::network::peer_exchange::wait_for_members;
 use crate::cluster::paths::flush::flush;
-use crate::cluster::replica::member_records::MemberAnnouncer;
+use crate::cluster::replica::member_records::MemberRecords;
 use crate::cluster::replica::writer::HasLogWriter;
 use crate::cluster::slot::no_cluster_failure;
 use crate::service::Services;
@@ -141,7 +141,7 @@ fn is_fully_synced(cluster: &Cluster) -> bool {
 /// Writes this node's membership certificate to its log, and sends it. Members serve it nothing until they have that.
 async fn introduce(cluster: &Cluster) {
     let records = &cluster.parts.member_records;
-    records.blocking(MemberAnnouncer::introduce).await;
+    records.blocking(MemberRecords::introduce).await;
     flush(&records.writer, &cluster.context).await;
 }
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::NodeId;
 use attic_p2p::membership::genesis::ClusterKey;
-use attic_p2p::membership::revocation::RevokeTarget;
+use attic_p2p::membership::revocation::RevocationSubject;
 use attic_p2p::record::{CacheRight, CopyPolicy, Record};
 use tokio::time::sleep;
 
@@ -191,7 +191,9 @@ pub(crate) async fn revoke(services: &Arc<Services>, node: &str) -> Result<Revok
         // The bucket dates entries in whole seconds, and all that exist now must be older than the revocation.
         sleep(Duration::from_millis(1000 - unix_now_millis() % 1000)).await;
     }
-    let revocation = cluster.members.sign_revocation(RevokeTarget::Node(node))?;
+    let revocation = cluster
+        .members
+        .sign_revocation(RevocationSubject::Node(node))?;
     let was_admin = cluster.members.view().is_admin(&node);
     let its_cert = cluster.view.directory().member(node).cloned();
     let members = Arc::clone(&cluster.members);

@@ -7,10 +7,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use attic_p2p::directory::DirectoryEvent;
+use attic_p2p::directory::DirectoryChange;
 use tokio::sync::mpsc;
 
-use crate::cluster::caches::apply::LocalCacheUpdater;
+use crate::cluster::caches::applier::DirectoryApplier;
 use crate::cluster::caches::steps::{ApplyStep, ApplySteps, steps_at_start};
 use crate::cluster::directory::events::ClusterEvent;
 use crate::cluster::replica::driver::{ReactorEvent, ReactorQueues};
@@ -87,7 +87,7 @@ async fn handle_queue(
 }
 
 async fn run_step(cluster: &Cluster, step: ApplyStep) {
-    let follow = move |applier: &LocalCacheUpdater| applier.run_or_retry(ApplySteps::from([step]));
+    let follow = move |applier: &DirectoryApplier| applier.run_or_retry(ApplySteps::from([step]));
     cluster.parts.applier.blocking(follow).await;
 }
 
@@ -101,7 +101,7 @@ fn write_due_records(services: &Services, parts: &LogWritingComponents) {
 }
 
 /// Applies directory changes locally. Caches and *pins* (protected paths) come first: they determine what is needed.
-pub(crate) fn apply_changes(cluster: &Cluster, changes: Vec<DirectoryEvent>) {
+pub(crate) fn apply_changes(cluster: &Cluster, changes: Vec<DirectoryChange>) {
     let parts = &cluster.parts;
     let events = &cluster.context.events;
     let steps_run = parts.applier.apply_changes(&changes);
@@ -113,7 +113,7 @@ pub(crate) fn apply_changes(cluster: &Cluster, changes: Vec<DirectoryEvent>) {
     let mut paths = BTreeMap::<_, Vec<_>>::new();
     for change in changes {
         match change {
-            DirectoryEvent::Path { cache, hash } => {
+            DirectoryChange::Path { cache, hash } => {
                 // The cached result of looking the path up is now stale. A keeper queues the path for the bucket.
                 cluster.finder.forget(cache, &hash);
                 paths.entry(cache).or_default().push(hash);
@@ -125,10 +125,10 @@ pub(crate) fn apply_changes(cluster: &Cluster, changes: Vec<DirectoryEvent>) {
                 }
             }
             // The path has a new build log or realisation, which may need copies.
-            DirectoryEvent::Attachment { cache, hash } => {
+            DirectoryChange::Attachment { cache, hash } => {
                 parts.promises.queue.paths.add((cache, hash))
             }
-            DirectoryEvent::Durable(node) => {
+            DirectoryChange::Durable(node) => {
                 // If another keeper has written to the bucket, this node's index of the bucket is out of date.
                 events.send(ClusterEvent::DurableChanged);
                 if node != cluster.context.me
@@ -137,22 +137,22 @@ pub(crate) fn apply_changes(cluster: &Cluster, changes: Vec<DirectoryEvent>) {
                     bucket.refresh_due.notify_one();
                 }
             }
-            DirectoryEvent::Cache(_) => {
+            DirectoryChange::Cache(_) => {
                 // The change may have retired a signing key. The *journal*, the bucket's copy of the logs, is updated
                 // now, so that a cluster that is rebuilt from the bucket does not get that key back.
                 if let Some(keeper) = cluster.keeper() {
                     keeper.writer.backlog.request_journal_write();
                 }
             }
-            DirectoryEvent::PromiseWithdrawn(_) => events.send(ClusterEvent::CopiesChanged),
+            DirectoryChange::PromiseWithdrawn(_) => events.send(ClusterEvent::CopiesChanged),
             // A former keeper's journal has to be read, and a revoked one's paths have to be made durable again.
-            DirectoryEvent::Member(node) => {
+            DirectoryChange::Member(node) => {
                 must_check_bucket |= cluster.view.is_former_keeper(node);
             }
-            DirectoryEvent::Grant(_)
-            | DirectoryEvent::Holders(_)
-            | DirectoryEvent::Pins(_)
-            | DirectoryEvent::Everything => {}
+            DirectoryChange::Grant(_)
+            | DirectoryChange::Holders(_)
+            | DirectoryChange::Pins(_)
+            | DirectoryChange::Everything => {}
         }
     }
     for (cache, hashes) in paths {
@@ -180,9 +180,9 @@ fn ban_revoked(cluster: &Cluster) {
     }
 }
 
-fn add_to_recent_pushes(services: &Services, changes: &[DirectoryEvent]) {
+fn add_to_recent_pushes(services: &Services, changes: &[DirectoryChange]) {
     for change in changes {
-        if let DirectoryEvent::Path { cache, hash } = change
+        if let DirectoryChange::Path { cache, hash } = change
             && let Some(cache) = services.local.caches.find_shared(cache)
         {
             services.recent_pushes.record(&cache, *hash);

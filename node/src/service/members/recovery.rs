@@ -10,7 +10,7 @@ use attic_p2p::ids::{NodeId, RecordId};
 use attic_p2p::journal::{JournalEntry, LogRestorer, parse_entry_key};
 use attic_p2p::log::LogStore;
 use attic_p2p::membership::genesis::{ClusterGenesis, ClusterKey};
-use attic_p2p::membership::revocation::RevokeTarget;
+use attic_p2p::membership::revocation::RevocationSubject;
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::Record;
 use attic_p2p::signed::StatementSigner;
@@ -211,7 +211,7 @@ fn revocation_times<'a>(
         for entry in segment.entries() {
             if let Record::Revoke(signed) = entry.record.decode()
                 && let Ok(revocation) = signed.check(genesis)
-                && let RevokeTarget::Node(node) = revocation.subject
+                && let RevocationSubject::Node(node) = revocation.subject
             {
                 let first = times.entry(node).or_insert(revocation.at);
                 *first = revocation.at.min(*first);

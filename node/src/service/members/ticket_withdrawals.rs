@@ -7,7 +7,7 @@ use std::sync::Arc;
 use attic_p2p::ids::NodeId;
 use attic_p2p::membership::certificate::Certificate;
 use attic_p2p::membership::invite::InviteTerms;
-use attic_p2p::membership::revocation::RevokeTarget;
+use attic_p2p::membership::revocation::RevocationSubject;
 use attic_p2p::membership::ticket::{Ticket, TicketKind};
 use attic_p2p::record::Record;
 
@@ -93,7 +93,7 @@ pub(crate) async fn withdraw(
 
 /// Applies the withdrawal here, and writes it to this node's replicated log, from which the other members learn it.
 async fn log_withdrawal(cluster: &Cluster, ticket: NodeId) -> Result<(), Failure> {
-    let subject = RevokeTarget::withdrawal(ticket);
+    let subject = RevocationSubject::withdrawal(ticket);
     let known = cluster.members.view().revocations.signed(subject).cloned();
     let withdrawal = match known {
         Some(withdrawal) => withdrawal,

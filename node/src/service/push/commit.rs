@@ -32,7 +32,7 @@ pub(crate) struct PushCommitter {
     pub(crate) cache: Arc<Cache>,
 }
 
-pub(crate) struct AssembledPath {
+pub(crate) struct CheckedUpload {
     path: StorePathHash,
     nar_size: u64,
     result: AssemblyResult,
@@ -48,7 +48,7 @@ impl PushCommitter {
         &self,
         paths: Vec<CommitPath>,
         chunk_lists: &[Vec<ChunkId>],
-    ) -> Result<(Vec<AssembledPath>, LocalPublishOutcome), Failure> {
+    ) -> Result<(Vec<CheckedUpload>, LocalPublishOutcome), Failure> {
         let mut checked = Vec::new();
         let mut valid = Vec::new();
         let mut attribution = self.services.own_push(&self.caller);
@@ -80,10 +80,10 @@ impl PushCommitter {
                 let build_time = path.build_seconds.map(|seconds| (hash, seconds));
                 attribution.build_seconds.extend(build_time);
                 // The plan's `references` are paths that the client only fetched, so it is not their pusher.
-                let planned = self.session.planned.lock();
-                attribution.references.extend(planned.references.get(&hash));
+                let hints = self.session.hints.lock();
+                attribution.references.extend(hints.references.get(&hash));
             }
-            checked.push(AssembledPath {
+            checked.push(CheckedUpload {
                 path: *path.info.path.hash(),
                 nar_size: path.info.nar_size,
                 result,
@@ -109,11 +109,11 @@ impl PushCommitter {
     ) -> Result<bool, Failure> {
         let hash = info.path.hash();
         let at = check.quarantined_at(*hash, &info.nar_hash)?;
-        Ok(at.as_ref() > self.session.planned.lock().quarantines.get(hash))
+        Ok(at.as_ref() > self.session.hints.lock().quarantines.get(hash))
     }
 
     /// Records published paths in the session, in case the commit is retried.
-    fn record_committed(&self, checked: &[AssembledPath], published: &[Result<(), PublishError>]) {
+    fn record_committed(&self, checked: &[CheckedUpload], published: &[Result<(), PublishError>]) {
         let valid = checked.iter().filter(|checked| checked.result.is_ok());
         for (checked, published) in valid.zip(published) {
             if let (Ok(committed), Ok(())) = (&checked.result, published) {
@@ -127,7 +127,7 @@ impl PushCommitter {
     /// **Errors**: store errors, or no signer is available. The commit can then be retried.
     pub(crate) fn merge_results(
         &self,
-        mut checked: Vec<AssembledPath>,
+        mut checked: Vec<CheckedUpload>,
         published: Vec<Result<(), PublishError>>,
     ) -> Result<Vec<CommitResult>, Failure> {
         self.record_committed(&checked, &published);
@@ -143,7 +143,7 @@ impl PushCommitter {
     }
 
     /// Counts a path in the metrics, and returns its result. `untold` means that the cluster cannot be told of it.
-    fn report(&self, checked: AssembledPath) -> CommitResult {
+    fn report(&self, checked: CheckedUpload) -> CommitResult {
         let metrics = &self.services.local.metrics.push;
         let path = checked.path;
         let (Ok(outcome) | Err(outcome)) = checked.result.map(|nar| {

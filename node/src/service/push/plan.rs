@@ -80,7 +80,7 @@ pub(crate) fn plan_push(
     if !paths.absent.is_empty() {
         let (session, grant) = grant_session(services, cache, caller, plan.session.as_deref())?;
         granted = Some(grant);
-        session.planned.lock().add(plan, &quarantines);
+        session.hints.lock().add(plan, &quarantines);
         if !paths.present.is_empty() {
             // This push must not evict the present paths or their references.
             let nars = paths.present.iter().map(|path| path.nar_hash);

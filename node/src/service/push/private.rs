@@ -17,7 +17,7 @@ use crate::caches::audience::{
     Audience, AudienceInputs, PrivateCacheId, UnknownAudienceCause, decide_audience,
 };
 use crate::caches::privacy::PrivacySnapshot;
-use crate::cluster::network::query::PrivatePathsAndKeys;
+use crate::cluster::network::query::PrivateMatches;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 
@@ -80,7 +80,7 @@ fn build_report(
     services: &Services,
     caller: &Caller,
     query: &PrivatePathsQuery,
-    reported: Option<&PrivatePathsAndKeys>,
+    reported: Option<&PrivateMatches>,
 ) -> PrivatePathsReport {
     let privacy = &services.local.privacy;
     let snapshot = match &query.trusted_keys {
@@ -138,7 +138,7 @@ fn build_report(
 fn add_member_keys(
     evidence: &mut AudienceInputs,
     privacy: &PrivacySnapshot,
-    reported: &PrivatePathsAndKeys,
+    reported: &PrivateMatches,
     info: &PathInfo,
 ) {
     for (cache, key) in &reported.keys {

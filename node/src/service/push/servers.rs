@@ -11,7 +11,7 @@ use attic_p2p::ids::NodeId;
 use futures::future::join_all;
 use tokio::time::timeout;
 
-use crate::api::own_builds::{ServerLagReason, UnreplicatedBuilds};
+use crate::api::own_builds::{ServerCopyState, UnreplicatedBuilds};
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::network::query::KeepPathsRequest;
@@ -69,7 +69,7 @@ impl SoleCopyFindings {
                     request: request.clone(),
                 });
             } else {
-                self.builds.add_server(name, ServerLagReason::Off);
+                self.builds.add_server(name, ServerCopyState::Off);
             }
         }
     }
@@ -86,12 +86,12 @@ impl SoleCopyFindings {
 }
 
 impl ServerKeepRequest {
-    async fn send(self, wait: Duration) -> (String, ServerLagReason) {
+    async fn send(self, wait: Duration) -> (String, ServerCopyState) {
         let round_trip = self.context.round_trip(&self.server);
         let limit = wait + (2 * round_trip).min(DELAY_MAX);
         let state = match timeout(limit, self.context.call(self.server, self.request)).await {
-            Ok(Ok(replies)) if is_refusal(&replies) => ServerLagReason::Full,
-            _ => ServerLagReason::Copying,
+            Ok(Ok(replies)) if is_refusal(&replies) => ServerCopyState::Full,
+            _ => ServerCopyState::Copying,
         };
         (self.name, state)
     }

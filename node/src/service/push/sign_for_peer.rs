@@ -24,14 +24,14 @@ use crate::caches::audience::{Audience, UnknownAudienceCause, decide_audience};
 use crate::caches::publish::PathArrival;
 use crate::caches::signatures::check_required;
 use crate::cluster::network::path_version::PathVersion;
-use crate::cluster::network::query::{NarPartRequest, PeerQuery, SignReply, SignRequest};
+use crate::cluster::network::query::{NarPullRequest, PeerQuery, SignReply, SignRequest};
 use crate::cluster::network::request::FetchPathToSign;
 use crate::cluster::requests::pull::NarPullParams;
 use crate::service::Services;
 use crate::service::access::member_rights;
 use crate::service::cluster::Cluster;
 use crate::service::push::signing::{CONCURRENT_PATHS_MAX, TOO_LONG, WRONG_TOKEN};
-use crate::sys::decode::{CompressionFormat, Decoder};
+use crate::sys::decode::{ContentEncoding, Decoder};
 use crate::sys::pipe::BodyReader;
 use crate::sys::task::spawn;
 
@@ -235,7 +235,7 @@ fn import_nar(
     }
     local.store.check_fits(info.nar_size)?;
     let (parts, body) = BodyReader::channel();
-    let pull = NarPartRequest {
+    let pull = NarPullRequest {
         cache,
         hash: *info.path.hash(),
         nar: info.nar_hash,
@@ -256,7 +256,7 @@ fn import_nar(
             tracing::debug!(peer = %from, nar = %pull.nar, why, "the transfer of a NAR to be signed failed");
         }
     });
-    let plain = Decoder::new(CompressionFormat::Zstd, body).map_err(Failure::internal)?;
+    let plain = Decoder::new(ContentEncoding::Zstd, body).map_err(Failure::internal)?;
     // One extra byte is enough for the length check below.
     let mut plain = std::io::Read::take(plain, nar_size.saturating_add(1));
     let imported = local.store.import(lease, &mut plain);

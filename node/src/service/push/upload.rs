@@ -16,7 +16,7 @@ use crate::caches::publish_error::PublishError;
 use crate::caches::push::PushAttribution;
 use crate::local_node::LocalNode;
 use crate::service::Services;
-use crate::sys::decode::{CompressionFormat, Decoder, MAGIC_LEN};
+use crate::sys::decode::{ContentEncoding, Decoder, MAGIC_LEN};
 use crate::sys::pipe::BodyReader;
 
 impl Services {
@@ -117,8 +117,8 @@ pub(crate) fn store_nar(
 }
 
 /// Detects a body's compression by its first bytes, since Nix names gzip files like plain ones.
-fn detect_encoding(start: &[u8], suffix: NarSuffix) -> Result<CompressionFormat, Failure> {
-    if let Some(encoding) = CompressionFormat::sniff(start) {
+fn detect_encoding(start: &[u8], suffix: NarSuffix) -> Result<ContentEncoding, Failure> {
+    if let Some(encoding) = ContentEncoding::sniff(start) {
         return Ok(encoding);
     }
     if start.starts_with(b"LZIP") || start.starts_with(b"\x04\x22\x4d\x18") {
@@ -128,8 +128,8 @@ fn detect_encoding(start: &[u8], suffix: NarSuffix) -> Result<CompressionFormat,
         ));
     }
     match suffix {
-        NarSuffix::Br => Ok(CompressionFormat::Br),
-        NarSuffix::Plain => Ok(CompressionFormat::Identity),
+        NarSuffix::Br => Ok(ContentEncoding::Br),
+        NarSuffix::Plain => Ok(ContentEncoding::Identity),
         NarSuffix::Zstd | NarSuffix::Xz | NarSuffix::Bzip2 => Err(Failure::bad_request(
             "the file's compression does not match its name",
         )),

@@ -14,8 +14,8 @@ use tokio::time::timeout;
 use crate::api::ErrorKind;
 use crate::api::GcReply;
 use crate::api::failure::Failure;
+use crate::jobs::context::JobContext;
 use crate::jobs::gc::collect;
-use crate::jobs::state::JobContext;
 use crate::sys::task::{blocking, joined, spawn};
 
 /// Runs the dry runs, one at a time, and keeps the last result with its time.

@@ -18,11 +18,11 @@ use crate::api::LISTED_MAX;
 use crate::auth::Caller;
 use crate::auth::token::TokenIssuer;
 use crate::service::state::push_sessions::commits::{CommittedPath, SessionCommits};
-use crate::service::state::push_sessions::planned::PublishingHints;
+use crate::service::state::push_sessions::publishing_hints::PublishingHints;
 use crate::sys::random::random;
 
 pub(crate) mod commits;
-mod planned;
+mod publishing_hints;
 
 /// The open sessions. At the limit, abandoned sessions are ended; if that is not enough, new ones are refused.
 ///
@@ -62,7 +62,7 @@ pub(crate) struct Session {
     usage: Arc<ClientUsage>,
     uploads: Mutex<ProvenChunks>,
     lists: Mutex<ChunkLists>,
-    pub(crate) planned: Mutex<PublishingHints>,
+    pub(crate) hints: Mutex<PublishingHints>,
     pub(crate) commits: SessionCommits,
     used_at: Mutex<Instant>,
     /// Whether the store was too full for this session. It may commit stored chunks, but is the first to be ended.
@@ -128,7 +128,7 @@ impl PushSessionTable {
             usage,
             uploads: Mutex::default(),
             lists: Mutex::default(),
-            planned: Mutex::default(),
+            hints: Mutex::default(),
             commits: SessionCommits::default(),
             used_at: Mutex::new(now),
             is_out_of_space: AtomicBool::new(false),

@@ -18,7 +18,7 @@ use crate::auto_push::queue::kept_local;
 use crate::caches::Cache;
 use crate::cluster::network::nix_store_query::{NixStoreQuery, NixStoreReply};
 use crate::fetch::resolve::{Miss, OwnNixStoreUse};
-use crate::fetch::source::race::sides::RaceSources;
+use crate::fetch::source::race::sides::RaceSides;
 use crate::metrics::Origin;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
@@ -291,7 +291,7 @@ async fn find_at_source(
 
 /// Notes in `served` why the public cache cannot deliver the path, or else which side is the `other_source`. If the
 /// public cache would be preferred, it replaces the members in `served.from`, and `left_to` gets its URL.
-async fn describe_public_cache(served: &mut ServedPath, sides: &RaceSources) {
+async fn describe_public_cache(served: &mut ServedPath, sides: &RaceSides) {
     let url = sides.public_cache.public_url().map(ToString::to_string);
     let public_cache = url.as_deref().unwrap_or(describe_origin(Origin::Upstream));
     let found = timeout(TIMEOUT, sides.find_at_public_cache()).await;

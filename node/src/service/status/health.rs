@@ -9,7 +9,7 @@ use crate::api::cluster::{CopyShortageCause, LostPaths, RenamedCache};
 use crate::api::inspect::Problem;
 use crate::api::inspect::Severity::{Error, Notice, Warning};
 use crate::api::name_pattern::RegexLikePattern;
-use crate::api::sharing::{OwnStoreStatus, ShareState};
+use crate::api::sharing::{ShareState, StoreOfferStatus};
 use crate::api::{
     ClusterStatus, GcStatus, NodeStatus, PeerState, PeerView, StoreUsage, UpstreamStatus,
 };
@@ -448,7 +448,7 @@ pub(crate) fn unapplied_problem(cause: &String) -> Problem {
 }
 
 /// Reports why this machine's Nix store, or the local builds in it, cannot be shared with the members as configured.
-fn check_nix_store(offer: &OwnStoreStatus) -> Option<Problem> {
+fn check_nix_store(offer: &StoreOfferStatus) -> Option<Problem> {
     let admit =
         "Add the node's user to `allowed-users` in nix.conf, and on Debian to the group nix-users.";
     let damaged = offer

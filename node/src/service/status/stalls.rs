@@ -10,7 +10,7 @@ use attic_store::{StorePath, StorePathHash};
 
 use crate::api::inspect::Problem;
 use crate::api::inspect::Severity::{Notice, Warning};
-use crate::api::own_builds::DroppedCounts;
+use crate::api::own_builds::DroppedBuildCounts;
 use crate::auto_push::queue::dropped;
 use crate::auto_push::queue::{QueueHealth, QueueStall, roots};
 use crate::config::nix_conf::installed::{LostSettings, RECORD};
@@ -43,7 +43,7 @@ pub(crate) struct StalledWork {
     lost: LostSettings,
     /// This machine's builds that have no safe copy elsewhere, and would be lost with it.
     pub(crate) own_builds: Option<SoleCopyFindings>,
-    pub(crate) dropped: DroppedCounts,
+    pub(crate) dropped: DroppedBuildCounts,
 }
 
 impl StalledWork {
@@ -125,7 +125,7 @@ fn lost_settings_problems(lost: LostSettings) -> Vec<Problem> {
 }
 
 /// Reports builds that were dropped from the queue. It is only a notice, since it stays for a week whatever one does.
-fn dropped_builds_problem(dropped: DroppedCounts) -> Option<Problem> {
+fn dropped_builds_problem(dropped: DroppedBuildCounts) -> Option<Problem> {
     let causes = [
         (
             dropped.collected,

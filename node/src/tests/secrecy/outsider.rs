@@ -13,7 +13,7 @@ use super::VAULT;
 use crate::caches::private_history::short_hash;
 use crate::cluster::network::nix_store_query::{NixStoreQuery, NixStoreReply};
 use crate::cluster::network::query::{PeerQuery, PeerReply};
-use crate::nix_store::filter::{ApproximatePathSet, FilterHashAndDiff};
+use crate::nix_store::filter::{ApproximatePathSet, FilterSummary};
 use crate::tests::member::TestMember;
 use crate::tests::world::generous_deadline;
 
@@ -117,7 +117,7 @@ impl UnauthorisedMember {
         Some(sets)
     }
 
-    async fn filter(&self, member: &TestMember, summary: &FilterHashAndDiff) -> Option<Bytes> {
+    async fn filter(&self, member: &TestMember, summary: &FilterSummary) -> Option<Bytes> {
         let name = summary.filter;
         match self
             .query_store(member, NixStoreQuery::Filter { name, piece: 0 })

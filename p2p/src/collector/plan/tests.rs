@@ -33,8 +33,8 @@ fn listed(n: u8, len: u64, age: u64) -> ListedPack {
     }
 }
 
-fn references(entries: &[(u64, &[(u8, u32)])]) -> ReferenceIndex {
-    let mut references = ReferenceIndex::default();
+fn references(entries: &[(u64, &[(u8, u32)])]) -> PackReferenceIndex {
+    let mut references = PackReferenceIndex::default();
     for (record, packs) in entries {
         let reference = PackReference {
             dot: dot(*record),
@@ -45,7 +45,7 @@ fn references(entries: &[(u64, &[(u8, u32)])]) -> ReferenceIndex {
     references
 }
 
-fn input<'a>(listed: &'a [ListedPack], references: &'a ReferenceIndex) -> PlanInput<'a> {
+fn input<'a>(listed: &'a [ListedPack], references: &'a PackReferenceIndex) -> PlanInput<'a> {
     PlanInput {
         listed,
         references,
@@ -248,7 +248,7 @@ fn records_without_an_intact_reference_are_reported() {
     assert_eq!(plan.broken, [dot(2), dot(11)]);
     assert_eq!(
         plan.abort_reasons,
-        [AbortReason::Lost { records: 1 }],
+        [StopReason::Lost { records: 1 }],
         "one is durable"
     );
 }
@@ -268,7 +268,7 @@ fn record_in_damaged_pack_is_lost_until_rewritten() {
     let much = 9 << 20;
     let lost = plan(&[(1, &[(1, much)]), (2, &[(2, much)])]);
     assert_eq!(lost.broken, [dot(1)]);
-    assert_eq!(lost.abort_reasons, [AbortReason::Lost { records: 1 }]);
+    assert_eq!(lost.abort_reasons, [StopReason::Lost { records: 1 }]);
     assert_eq!(lost.garbage().count(), 0, "some of it may be good");
     let rewritten = plan(&[(1, &[(1, much)]), (1, &[(2, much)]), (2, &[(2, much)])]);
     assert_eq!(
@@ -303,7 +303,7 @@ fn share_limit_exempts_replaced_and_allowed_packs() {
     let dead = |allowed: &[PackId]| {
         CollectionPlan::new(PlanInput { allowed, ..input }, |_| RecordLiveness::Dead).abort_reasons
     };
-    let too_many = |garbage| AbortReason::TooMany {
+    let too_many = |garbage| StopReason::TooMany {
         garbage,
         packs: 10,
         max_percent: 20,
@@ -316,17 +316,17 @@ fn share_limit_exempts_replaced_and_allowed_packs() {
 
 #[test]
 fn safety_checks_stop_collection() {
-    let entries = ReferenceIndex::default();
+    let entries = PackReferenceIndex::default();
     let packs: Vec<ListedPack> = (0..10).map(|n| listed(n, MIB, 3 * DAY)).collect();
     let few = input(&packs, &entries);
-    let check = |input: PlanInput<'_>, expected: Option<AbortReason>| {
+    let check = |input: PlanInput<'_>, expected: Option<StopReason>| {
         let plan = CollectionPlan::new(input, |_| RecordLiveness::Dead);
         assert_eq!(plan.abort_reasons.first(), expected.as_ref());
         assert_eq!(plan.to_delete().is_err(), expected.is_some());
         assert_eq!(plan.garbage().count(), 10, "a dry run shows them");
     };
     check(few, None);
-    let too_many = AbortReason::TooMany {
+    let too_many = StopReason::TooMany {
         garbage: 10,
         packs: 10,
         max_percent: 20,
@@ -337,7 +337,7 @@ fn safety_checks_stop_collection() {
     let key = "log/x".to_owned();
     check(
         PlanInput { damaged, ..few },
-        Some(AbortReason::Damaged { key }),
+        Some(StopReason::Damaged { key }),
     );
     let hour = 60 * 60;
     for (own, is_wrong) in [
@@ -352,7 +352,7 @@ fn safety_checks_stop_collection() {
         let apart = Duration::from_secs(hour + 1);
         check(
             PlanInput { now, ..few },
-            is_wrong.then_some(AbortReason::ClockSkew { apart }),
+            is_wrong.then_some(StopReason::ClockSkew { apart }),
         );
     }
     let fifth = |garbage: u8| {
@@ -446,7 +446,7 @@ proptest! {
 /// The subset of `condemned` that a collector dooms.
 fn doomed(
     condemned: &BTreeSet<PackId>,
-    references: &ReferenceIndex,
+    references: &PackReferenceIndex,
     liveness: impl Fn(&RecordId) -> RecordLiveness,
     others: &Condemnations,
     there: &BTreeSet<PackId>,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::{at, named, node};
-use crate::dialer::{AddressSource, Dialer, ON_DEMAND_INTERVAL, ON_DEMAND_TIMEOUT};
+use crate::dialer::{AddressOrigin, Dialer, ON_DEMAND_INTERVAL, ON_DEMAND_TIMEOUT};
 use crate::ids::NodeId;
 use crate::member_list::{ListedMember, MemberList};
 use crate::record::RelayHubReason;
@@ -144,8 +144,8 @@ fn the_one_holder_that_is_on_is_found_and_the_others_are_waited_for_once() {
 #[test]
 fn the_member_in_a_ticket_is_let_go_and_a_configured_one_is_not() {
     for (origin, stays) in [
-        (AddressSource::Ticket, false),
-        (AddressSource::Configured, true),
+        (AddressOrigin::Ticket, false),
+        (AddressOrigin::Configured, true),
     ] {
         let mut host = among_equals();
         let other = host.unconnected()[0];

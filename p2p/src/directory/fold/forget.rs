@@ -12,7 +12,7 @@ use std::mem::take;
 
 use crate::directory::Directory;
 use crate::directory::author::AuthorLog;
-use crate::directory::changes::{DirectoryEvent, FoldResult};
+use crate::directory::changes::{DirectoryChange, FoldResult};
 use crate::ids::NodeId;
 use crate::log::{LogError, LogStore};
 use crate::membership::legacy_nodes::LegacyNodePolicy;
@@ -51,7 +51,7 @@ impl Directory {
         if let Some(derived) = self.derived(remover) {
             derived.names_dropped_log = true;
             self.changes
-                .add(DirectoryEvent::Member(self.nodes.name(remover)));
+                .add(DirectoryChange::Member(self.nodes.name(remover)));
         }
     }
 
@@ -163,7 +163,7 @@ impl Directory {
         }
         self.grants.retain(|(_, node, _)| !nodes.contains(node));
         for node in nodes {
-            self.changes.add(DirectoryEvent::Member(node));
+            self.changes.add(DirectoryChange::Member(node));
             self.nodes.release(&node);
             log.forget(node)?;
         }

@@ -14,7 +14,7 @@ fn by_cluster(certificate: Certificate) -> Signed<Certificate> {
 }
 
 fn open_delegation() -> Signed<Delegation> {
-    let delegation = delegation(invite_key().id(), DelegationPurpose::Invite);
+    let delegation = delegation(invite_key().id(), DelegatedKeyUsage::Invite);
     Signed::new(delegation, &cluster_key())
 }
 
@@ -37,7 +37,7 @@ fn a_chain_of_one_or_two_links_verifies() {
 #[test]
 fn an_issuer_signs_with_its_node_key() {
     let issuer = identity(20);
-    let delegation = delegation(issuer.node_id(), DelegationPurpose::Issuer);
+    let delegation = delegation(issuer.node_id(), DelegatedKeyUsage::Issuer);
     let delegation = Signed::new(delegation, &cluster_key());
     let certificate = Signed::new(delegated(10, delegation), &issuer);
     assert_eq!(check(&certificate), Ok(()));

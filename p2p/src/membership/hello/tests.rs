@@ -7,7 +7,7 @@ use proptest::prelude::*;
 use super::super::fixture::{
     NOW, certificate, cluster_key, genesis, invite_key, longest_certificate, node, subject,
 };
-use super::super::revocation::RevokeTarget;
+use super::super::revocation::RevocationSubject;
 use super::super::scopes::Scopes;
 use super::*;
 use crate::membership::address::NodeAddress;
@@ -33,7 +33,7 @@ fn join_hello() -> Hello {
 
 fn revocations(count: usize) -> Vec<Signed<Revocation>> {
     let cluster = genesis().cluster_id();
-    let subject = RevokeTarget::Node(node(11));
+    let subject = RevocationSubject::Node(node(11));
     let mut revocation = Revocation::new(cluster, subject, UnixTime(u64::MAX));
     revocation.upto_seq = Some(u64::MAX);
     vec![Signed::new(revocation, &cluster_key()); count]

@@ -9,7 +9,7 @@ use super::super::fixture::{
 use super::super::genesis::ClusterKey;
 use super::*;
 
-fn cutting(subject: RevokeTarget, upto_seq: Option<u64>, at: u64) -> Signed<Revocation> {
+fn cutting(subject: RevocationSubject, upto_seq: Option<u64>, at: u64) -> Signed<Revocation> {
     let revocation = Revocation {
         upto_seq,
         ..Revocation::new(genesis().cluster_id(), subject, UnixTime(at))
@@ -27,7 +27,7 @@ fn all(revocations: &[Signed<Revocation>]) -> RevocationSet {
 
 #[test]
 fn the_cluster_alone_revokes() {
-    let subject = RevokeTarget::Node(node(10));
+    let subject = RevocationSubject::Node(node(10));
     let stranger = ClusterKey::from_seed([66; 32]);
     let foreign = stranger
         .create_genesis("office".parse().unwrap(), [2; 16])
@@ -52,7 +52,7 @@ fn the_cluster_alone_revokes() {
 #[test]
 fn insert_is_idempotent() {
     let mut set = RevocationSet::default();
-    let revocation = revocation(RevokeTarget::Node(node(10)));
+    let revocation = revocation(RevocationSubject::Node(node(10)));
     assert_eq!(set.insert(revocation.clone(), &genesis()), Ok(true));
     let digest = set.digest();
     assert_eq!(set.insert(revocation, &genesis()), Ok(false));
@@ -61,7 +61,7 @@ fn insert_is_idempotent() {
 
 #[test]
 fn the_strictest_cut_stays() {
-    let subject = RevokeTarget::Node(node(10));
+    let subject = RevocationSubject::Node(node(10));
     let cuts = [None, Some(300), Some(7), Some(128)].map(|upto| cutting(subject, upto, NOW.0));
     for start in 0..cuts.len() {
         let mut turned = cuts.clone();
@@ -79,17 +79,17 @@ fn revoking_a_delegate_revokes_its_certificates() {
     };
     let ticket = invite_key().id();
     let issuer = identity(20).node_id();
-    let by_ticket = delegated_by(ticket, DelegationPurpose::Invite);
-    let by_issuer = delegated_by(issuer, DelegationPurpose::Issuer);
+    let by_ticket = delegated_by(ticket, DelegatedKeyUsage::Invite);
+    let by_issuer = delegated_by(issuer, DelegatedKeyUsage::Issuer);
     for (subject, certificate, concerned) in [
-        (RevokeTarget::Node(node(10)), &certificate(10), true),
-        (RevokeTarget::Node(node(10)), &by_ticket, true),
-        (RevokeTarget::Node(node(11)), &certificate(10), false),
-        (RevokeTarget::Invite(ticket), &by_ticket, true),
-        (RevokeTarget::Node(ticket), &by_ticket, false),
-        (RevokeTarget::Node(issuer), &by_issuer, true),
-        (RevokeTarget::Invite(issuer), &by_issuer, false),
-        (RevokeTarget::Invite(node(10)), &certificate(10), false),
+        (RevocationSubject::Node(node(10)), &certificate(10), true),
+        (RevocationSubject::Node(node(10)), &by_ticket, true),
+        (RevocationSubject::Node(node(11)), &certificate(10), false),
+        (RevocationSubject::Invite(ticket), &by_ticket, true),
+        (RevocationSubject::Node(ticket), &by_ticket, false),
+        (RevocationSubject::Node(issuer), &by_issuer, true),
+        (RevocationSubject::Invite(issuer), &by_issuer, false),
+        (RevocationSubject::Invite(node(10)), &certificate(10), false),
     ] {
         let set = all(&[revocation(subject)]);
         let found = set.for_certificate(certificate);
@@ -99,7 +99,7 @@ fn revoking_a_delegate_revokes_its_certificates() {
 
 #[test]
 fn the_latest_come_first() {
-    let on = |number, at| cutting(RevokeTarget::Node(node(number)), None, at);
+    let on = |number, at| cutting(RevocationSubject::Node(node(number)), None, at);
     let set = all(&[on(10, 5), on(11, 9), on(12, 7)]);
     let latest: Vec<_> = set.latest(2).iter().map(|r| r.value().at.0).collect();
     assert_eq!(latest, [9, 7]);
@@ -113,7 +113,7 @@ fn a_full_set_keeps_the_lowest_subjects() {
     let numbered = |number: usize| {
         let mut bytes = [0; 32];
         bytes[..8].copy_from_slice(&(number as u64).to_be_bytes());
-        let subject = RevokeTarget::Node(NodeId::from_bytes(bytes));
+        let subject = RevocationSubject::Node(NodeId::from_bytes(bytes));
         Signed::new(Revocation::new(cluster, subject, NOW), &key)
     };
     let mut set = RevocationSet::default();
@@ -130,14 +130,22 @@ fn a_full_set_keeps_the_lowest_subjects() {
 
 #[test]
 fn the_longest_revocation_can_be_read() {
-    let longest = cutting(RevokeTarget::Invite(node(10)), Some(u64::MAX), u64::MAX);
+    let longest = cutting(
+        RevocationSubject::Invite(node(10)),
+        Some(u64::MAX),
+        u64::MAX,
+    );
     assert_eq!(Signed::decode(&longest.encode()), Ok(longest));
 }
 
 /// The peer may run a version that cannot read cache revocations.
 #[test]
 fn handshake_omits_cache_revocations() {
-    let ended = cutting(RevokeTarget::Cache(CacheId::from_bytes([7; 16])), None, 1);
+    let ended = cutting(
+        RevocationSubject::Cache(CacheId::from_bytes([7; 16])),
+        None,
+        1,
+    );
     assert_eq!(Signed::decode(&ended.encode()), Ok(ended.clone()));
     assert!(all(&[ended]).by_subject.is_empty());
 }
@@ -148,9 +156,9 @@ fn some_revocation() -> impl Strategy<Value = Signed<Revocation>> {
     (0u8..4, any::<bool>(), upto, 0u64..3).prop_map(|(number, invite, upto, at)| {
         let key = NodeId::from_bytes([number; 32]);
         let subject = if invite {
-            RevokeTarget::Invite(key)
+            RevocationSubject::Invite(key)
         } else {
-            RevokeTarget::Node(key)
+            RevocationSubject::Node(key)
         };
         cutting(subject, upto, at)
     })

@@ -17,7 +17,7 @@ fn counted() -> Ticket {
 }
 
 fn open_kind(change: impl FnOnce(&mut Delegation)) -> TicketKind {
-    let mut delegation = delegation(invite_key().id(), DelegationPurpose::Invite);
+    let mut delegation = delegation(invite_key().id(), DelegatedKeyUsage::Invite);
     change(&mut delegation);
     TicketKind::Open(Box::new(Signed::new(delegation, &cluster_key())))
 }
@@ -136,7 +136,7 @@ fn open_ticket_needs_a_valid_delegation() {
     let own_word = Signed::new(delegation.value().clone(), &invite_key());
     for kind in [
         open_kind(|delegation| delegation.key = other.id()),
-        open_kind(|delegation| delegation.usage = DelegationPurpose::Issuer),
+        open_kind(|delegation| delegation.usage = DelegatedKeyUsage::Issuer),
         open_kind(|delegation| delegation.version = 2),
         TicketKind::Open(Box::new(own_word)),
     ] {
@@ -183,7 +183,7 @@ fn the_longest_ticket_can_be_read() {
     genesis.name = "n".repeat(64).parse().unwrap();
     let mut delegation = widest_delegation(&invite_key()).value().clone();
     delegation.cluster = genesis.cluster_id();
-    delegation.usage = DelegationPurpose::Invite;
+    delegation.usage = DelegatedKeyUsage::Invite;
     delegation.scopes = widest_scopes();
     let kind = TicketKind::Open(Box::new(Signed::new(delegation, &cluster_key())));
     let ticket = Ticket::new(genesis, vec![address; 9], invite_key(), kind).unwrap();

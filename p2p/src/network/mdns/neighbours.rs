@@ -7,14 +7,14 @@ use libp2p::Multiaddr;
 use tokio::time::Instant;
 
 use crate::ids::NodeId;
-use crate::network::mdns::packet::DiscoveredAddress;
+use crate::network::mdns::packet::AddressSighting;
 
 #[derive(Default)]
 pub(super) struct NeighbourTable(BTreeMap<(NodeId, Multiaddr), Instant>);
 
 impl NeighbourTable {
     /// Records an address and returns whether it is new. One that does not fit into the table is new every time.
-    pub(super) fn insert(&mut self, now: Instant, sighting: &DiscoveredAddress) -> bool {
+    pub(super) fn insert(&mut self, now: Instant, sighting: &AddressSighting) -> bool {
         let key = (sighting.node, sighting.address.clone());
         let is_new = !self.0.contains_key(&key);
         if !is_new || self.0.len() < ADDRESSES_MAX {
@@ -43,7 +43,7 @@ mod tests {
 
     #[test]
     fn a_full_table_displaces_no_neighbour_and_hides_no_newcomer() {
-        let sighting = |node, port| DiscoveredAddress {
+        let sighting = |node, port| AddressSighting {
             node: NodeId::from_bytes([node; 32]),
             address: format!("/ip4/10.0.0.1/tcp/{port}").parse().unwrap(),
             ttl: Duration::MAX,

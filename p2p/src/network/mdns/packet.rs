@@ -21,12 +21,12 @@ use crate::multiaddr::{is_circuit, is_dialable, join, split};
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum MdnsPacket {
     Query,
-    Response(Vec<DiscoveredAddress>),
+    Response(Vec<AddressSighting>),
 }
 
 /// An address at which a node claims to listen.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct DiscoveredAddress {
+pub(crate) struct AddressSighting {
     pub(crate) node: NodeId,
     pub(crate) address: Multiaddr,
     pub(crate) ttl: Duration,
@@ -60,7 +60,7 @@ impl MdnsPacket {
             .iter()
             .flat_map(|(node, address)| {
                 candidate_addresses(address, source, is_reflected).map(move |address| {
-                    DiscoveredAddress {
+                    AddressSighting {
                         node: *node,
                         address,
                         ttl,
@@ -195,7 +195,7 @@ mod tests {
         ] {
             let own = encode(node(), &[named.parse().unwrap()], TTL).unwrap();
             for bytes in [own, answer_of_older_member(named)] {
-                let wanted = wanted.iter().map(|address| DiscoveredAddress {
+                let wanted = wanted.iter().map(|address| AddressSighting {
                     node: node(),
                     address: address.parse().unwrap(),
                     ttl: TTL,

@@ -8,14 +8,14 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::ids::NodeId;
 use crate::network::mdns::interface::MdnsInterface;
-use crate::network::mdns::packet::{self, DiscoveredAddress, MdnsPacket};
+use crate::network::mdns::packet::{self, AddressSighting, MdnsPacket};
 use crate::network::mdns::schedule::MdnsSchedule;
 
 pub(super) struct MdnsResponder {
     pub(super) me: NodeId,
     pub(super) response_interval: Duration,
     pub(super) interface: MdnsInterface,
-    pub(super) sightings: mpsc::Sender<DiscoveredAddress>,
+    pub(super) sightings: mpsc::Sender<AddressSighting>,
 }
 
 impl MdnsResponder {

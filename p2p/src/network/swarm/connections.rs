@@ -11,7 +11,7 @@ use libp2p::swarm::ConnectionId;
 use libp2p::{Multiaddr, PeerId, identify, ping, relay};
 
 use crate::control::REQUEST_DEADLINE;
-use crate::dialer::AddressSource;
+use crate::dialer::AddressOrigin;
 use crate::ids::NodeId;
 use crate::multiaddr::{is_circuit, is_dialable, is_loopback, is_public, join, split};
 use crate::network::event::{ConnectionDirection, NetworkEvent};
@@ -47,7 +47,7 @@ impl SwarmTask<'_> {
         self.add_connection(node, peer_id, connection);
         if is_dialable {
             let dialer = &mut self.state.dialer;
-            dialer.add(now, &join(Some(node), &address), AddressSource::Remembered);
+            dialer.add(now, &join(Some(node), &address), AddressOrigin::Remembered);
             let learned = NetworkEvent::AddressLearned { node, address };
             self.state.to_node.offer(learned);
         }
@@ -160,7 +160,7 @@ impl SwarmTask<'_> {
             .filter(|address| address.iter().next() == host);
         let preferred = on_host.chain(in_use.filter(|_| is_dialed));
         for address in listening.iter().chain(preferred) {
-            dialer.add(now, &join(Some(node), address), AddressSource::Remembered);
+            dialer.add(now, &join(Some(node), address), AddressOrigin::Remembered);
         }
         dialer.set_relayed(node, peer.relay().is_some());
         if direct.is_some() {

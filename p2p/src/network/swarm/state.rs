@@ -12,7 +12,7 @@ use libp2p::multiaddr::Protocol;
 use tokio::sync::{mpsc, watch};
 
 use crate::bulk::BulkStream;
-use crate::dialer::{AddressSource, Dialer};
+use crate::dialer::{AddressOrigin, Dialer};
 use crate::ids::NodeId;
 use crate::link::LinkTable;
 use crate::multiaddr::{split, through};
@@ -66,13 +66,13 @@ impl PersistentNetworkState {
         let mut dialer = Dialer::new(me, options.seed);
         dialer.set_members(Arc::clone(&options.members));
         for address in options.peers.iter().chain(&options.relays) {
-            dialer.add(now, address, AddressSource::Configured);
+            dialer.add(now, address, AddressOrigin::Configured);
         }
         for address in &options.from_ticket {
-            dialer.add(now, address, AddressSource::Ticket);
+            dialer.add(now, address, AddressOrigin::Ticket);
         }
         for address in &options.remembered {
-            dialer.add(now, address, AddressSource::Remembered);
+            dialer.add(now, address, AddressOrigin::Remembered);
         }
         Self {
             options,
@@ -144,7 +144,7 @@ impl PersistentNetworkState {
         for address in addresses {
             let has_node_id = split(address).is_some_and(|(node, _)| node.is_some());
             if has_node_id {
-                self.dialer.add(now, address, AddressSource::Reported);
+                self.dialer.add(now, address, AddressOrigin::Reported);
             }
         }
     }

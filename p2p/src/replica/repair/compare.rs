@@ -3,7 +3,7 @@
 //! log ends) and derive the state by the same rules (`FOLD_VERSION`). If they differ, this node verifies its logs,
 //! fetches damaged parts again, and *refolds*: it derives the directory anew, which shows who is wrong.
 
-use crate::directory::{DirectoryEvent, FOLD_VERSION};
+use crate::directory::{DirectoryChange, FOLD_VERSION};
 use crate::ids::NodeId;
 use crate::log::LogStore;
 use crate::reconcile::{SHARDS_PER_REQUEST, SyncRequest};
@@ -119,7 +119,7 @@ impl<L: LogStore> Replica<L> {
             self.repair.blame_peer(now, DigestMismatch { peer, shard });
         } else {
             self.repair.stats.corrected += 1;
-            let changes = vec![DirectoryEvent::Everything];
+            let changes = vec![DirectoryChange::Everything];
             self.actions.push(ReplicaAction::Changed(changes));
         }
     }

@@ -1,13 +1,13 @@
 //! The log of a CI job or a former member is dropped only when nothing is lost with it.
 
-use attic_p2p::directory::{CiRecordsToCopy, RecordLiveness, SegmentRejection};
+use attic_p2p::directory::{RecordLiveness, RecordsToRepeat, SegmentRejection};
 use attic_p2p::ids::RecordId;
 use attic_p2p::log::LogStore;
 use attic_p2p::membership::Role;
 use attic_p2p::membership::ended_jobs::EndedJobs;
 use attic_p2p::membership::genesis::ClusterKey;
 use attic_p2p::membership::legacy_nodes::LegacyNodePolicy;
-use attic_p2p::membership::revocation::{Revocation, RevokeTarget};
+use attic_p2p::membership::revocation::{Revocation, RevocationSubject};
 use attic_p2p::membership::scopes::Scopes;
 use attic_p2p::record::{
     Attachment, DepartureRecord, LogPosition, MemberAbilities, OriginalPush, PathRecord, Pin,
@@ -291,7 +291,7 @@ fn the_log_of_a_revoked_member_stays_while_it_has_a_live_record() {
     let mut admin = admin();
     let revocation = Revocation::new(
         CLUSTER.genesis.cluster_id(),
-        RevokeTarget::Node(node(JOB)),
+        RevocationSubject::Node(node(JOB)),
         day(1),
     );
     admin.append(&[Record::Revoke(Signed::new(revocation, &CLUSTER.key))]);
@@ -346,12 +346,12 @@ fn older_programs_are_refused_once_a_log_depends_on_a_dropped_one() {
 
 /// Writes the repeats, and returns whether the job can go then.
 fn write_repeats(fold: &mut DirectoryFixture, admin: &mut TestLogWriter) -> bool {
-    let review = |fold: &DirectoryFixture, repeats: &mut CiRecordsToCopy| {
+    let review = |fold: &DirectoryFixture, repeats: &mut RecordsToRepeat| {
         fold.directory
             .collect_repeats(&fold.log, node(1), node(JOB), repeats)
             .unwrap()
     };
-    let mut repeats = CiRecordsToCopy::default();
+    let mut repeats = RecordsToRepeat::default();
     review(fold, &mut repeats);
     let mut records = repeats.removals;
     records.extend(repeats.cache_records.into_iter().map(|(_, record)| record));
@@ -367,7 +367,7 @@ fn write_repeats(fold: &mut DirectoryFixture, admin: &mut TestLogWriter) -> bool
     for record in records {
         fold.append(admin, record);
     }
-    review(fold, &mut CiRecordsToCopy::default())
+    review(fold, &mut RecordsToRepeat::default())
 }
 
 fn admin() -> TestLogWriter {

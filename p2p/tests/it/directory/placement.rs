@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use attic_p2p::copies::{
-    CacheMembers, KeepReply, LocalNodeState, PromiseSearch, RemoteCopyStatus, SearchReason,
+    CacheMembers, KeepReply, LocalNodeState, PromiseSearch, RemoteCopyStatus, SearchGoal,
 };
 use attic_p2p::fetch::SourceTier;
 use attic_p2p::ids::NodeId;
@@ -20,7 +20,7 @@ use crate::cluster::{TestLogWriter, node, path_hash, tag};
 fn the_pushes_of_one_day_go_to_one_member() {
     let mut office = PlacementFixture::new();
     let requested: BTreeSet<NodeId> = (0..24)
-        .flat_map(|hour| office.push(hour, SearchReason::Repair).next_members())
+        .flat_map(|hour| office.push(hour, SearchGoal::Repair).next_members())
         .collect();
     assert_eq!(requested.len(), 1);
 }
@@ -30,7 +30,7 @@ fn the_load_evens_out_over_weeks() {
     let mut office = PlacementFixture::new();
     let mut days = BTreeMap::<NodeId, u32>::new();
     for day in 0..84 {
-        for member in office.push(24 * day, SearchReason::Repair).next_members() {
+        for member in office.push(24 * day, SearchGoal::Repair).next_members() {
             *days.entry(member).or_default() += 1;
         }
     }
@@ -46,13 +46,13 @@ fn a_member_that_keeps_all_is_chosen_first_and_its_copy_counts() {
     let mut office = PlacementFixture::new();
     office.admit(9, Scopes::all(), CopyPolicy::All);
     for day in 0..10 {
-        let mut search = office.push(24 * day, SearchReason::Repair);
+        let mut search = office.push(24 * day, SearchGoal::Repair);
         assert_eq!(
             request_from_all(&mut search, KeepReply::Promised),
             [node(9)]
         );
         assert!(search.is_complete());
-        for goal in [SearchReason::Evict, SearchReason::Leave] {
+        for goal in [SearchGoal::Evict, SearchGoal::Leave] {
             assert_eq!(office.push(24 * day, goal).next_members(), [node(9)]);
         }
     }
@@ -62,11 +62,7 @@ fn a_member_that_keeps_all_is_chosen_first_and_its_copy_counts() {
 fn a_member_that_keeps_its_own_is_never_chosen() {
     let mut office = PlacementFixture::new();
     office.admit(9, Scopes::all(), CopyPolicy::Own);
-    for goal in [
-        SearchReason::Repair,
-        SearchReason::Evict,
-        SearchReason::Leave,
-    ] {
+    for goal in [SearchGoal::Repair, SearchGoal::Evict, SearchGoal::Leave] {
         let requested = request_from_all(&mut office.push(0, goal), KeepReply::NoCapacity);
         assert_eq!(requested.len(), 4);
         assert!(!requested.contains(&node(9)), "{goal:?}");
@@ -79,7 +75,7 @@ fn a_writer_does_not_evict_on_the_word_of_a_reader_that_keeps_all() {
     office.admit(9, Scopes::read_all(), CopyPolicy::All);
     for (writers_reply, may_evict) in [(KeepReply::Promised, true), (KeepReply::NoCapacity, false)]
     {
-        let mut search = office.push(0, SearchReason::Evict);
+        let mut search = office.push(0, SearchGoal::Evict);
         assert_eq!(search.next_members(), [node(9)]);
         search.record_reply(node(9), KeepReply::Promised);
         request_from_all(&mut search, writers_reply);
@@ -96,7 +92,7 @@ fn a_pusher_prefers_near_members_after_those_that_keep_all() {
     office.tiers.insert(node(4), SourceTier::Site);
     for day in 0..10 {
         let requested = request_from_all(
-            &mut office.push(24 * day, SearchReason::Repair),
+            &mut office.push(24 * day, SearchGoal::Repair),
             KeepReply::NoCapacity,
         );
         assert_eq!(requested[..3], [9, 5, 4].map(node));
@@ -111,10 +107,8 @@ fn a_later_repair_ignores_distances() {
     two_sites.delay = 3600;
     for day in 0..10 {
         assert_eq!(
-            two_sites
-                .push(24 * day, SearchReason::Repair)
-                .next_members(),
-            one_site.push(24 * day, SearchReason::Repair).next_members()
+            two_sites.push(24 * day, SearchGoal::Repair).next_members(),
+            one_site.push(24 * day, SearchGoal::Repair).next_members()
         );
     }
 }
@@ -125,11 +119,7 @@ fn a_paused_member_is_chosen_last_unless_it_keeps_all() {
     office.admit_with_pause(8, Scopes::all(), CopyPolicy::All, true);
     office.admit_with_pause(9, Scopes::all(), CopyPolicy::Some, true);
     office.tiers.insert(node(2), SourceTier::Wan);
-    for goal in [
-        SearchReason::Repair,
-        SearchReason::Evict,
-        SearchReason::Leave,
-    ] {
+    for goal in [SearchGoal::Repair, SearchGoal::Evict, SearchGoal::Leave] {
         let requested = request_from_all(&mut office.push(0, goal), KeepReply::NoCapacity);
         assert_eq!([requested[0], requested[5]], [8, 9].map(node), "{goal:?}");
     }
@@ -139,9 +129,9 @@ fn a_paused_member_is_chosen_last_unless_it_keeps_all() {
 fn a_member_with_capacity_keeps_its_copy_until_the_others_have_all() {
     let mut office = PlacementFixture::new();
     for (goal, copies, may_withdraw) in [
-        (SearchReason::Evict, 1, true),
-        (SearchReason::Yield, 1, false),
-        (SearchReason::Yield, 2, true),
+        (SearchGoal::Evict, 1, true),
+        (SearchGoal::Yield, 1, false),
+        (SearchGoal::Yield, 2, true),
     ] {
         let mut search = office.push(0, goal);
         for _ in 0..copies {
@@ -169,7 +159,7 @@ fn where_a_member_keeps_all_only_its_promise_brings_a_path_to_the_team() {
         (CopyPolicy::All, Scopes::all(), 7, WithTeam),
     ] {
         let mut office = PlacementFixture::new();
-        office.push(0, SearchReason::Repair);
+        office.push(0, SearchGoal::Repair);
         let cache = CLUSTER.cache();
         let hash = path_hash(1);
         for (number, scopes, policy) in [
@@ -258,7 +248,7 @@ impl PlacementFixture {
     }
 
     /// Pushes a new path, and begins the pusher's search.
-    fn push(&mut self, hour: u64, goal: SearchReason) -> PromiseSearch {
+    fn push(&mut self, hour: u64, goal: SearchGoal) -> PromiseSearch {
         self.paths += 1;
         let cache = CLUSTER.cache();
         let hash = path_hash(self.paths);

@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use attic_p2p::collector::{
-    Collector, DurabilityStateMachine, RecordLiveness, ReferenceIndex, outdated_keys,
+    Collector, DurabilityStateMachine, PackReferenceIndex, RecordLiveness, outdated_keys,
 };
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::{NodeId, RecordId};
@@ -286,8 +286,8 @@ impl ModelState {
     }
 }
 
-fn references(entries: &BTreeSet<(u8, BitSet)>) -> ReferenceIndex {
-    let mut references = ReferenceIndex::default();
+fn references(entries: &BTreeSet<(u8, BitSet)>) -> PackReferenceIndex {
+    let mut references = PackReferenceIndex::default();
     for entry in entries {
         references.add(&reference(*entry)).unwrap();
     }

@@ -25,12 +25,12 @@ use crate::lock;
 pub struct S3Credentials {
     source: Arc<dyn Fn() -> future::ProvideCredentials<'static> + Send + Sync>,
     /// Locked while the source is queried, so that concurrent requests query it only once.
-    current: Arc<Mutex<Option<CachedAccessKey>>>,
+    current: Arc<Mutex<Option<CurrentAccessKey>>>,
     /// The last keys that have signed a request, newest first. They are redacted from the server's messages.
     used: Arc<lock::Mutex<VecDeque<Key>>>,
 }
 
-struct CachedAccessKey {
+struct CurrentAccessKey {
     key: Key,
     /// When this key replaced another.
     replaced_at: Option<Instant>,
@@ -142,7 +142,7 @@ impl S3Credentials {
             return Ok(current.key.clone());
         }
         let key = (self.source)().await?;
-        *slot = Some(CachedAccessKey {
+        *slot = Some(CurrentAccessKey {
             key: key.clone(),
             replaced_at: None,
             refreshed_at: None,
@@ -165,7 +165,7 @@ impl S3Credentials {
     }
 
     /// Queries the source for a new key. If that fails, the old key stays, as it may still work for other requests.
-    async fn refresh_key(&self, current: &mut CachedAccessKey) {
+    async fn refresh_key(&self, current: &mut CurrentAccessKey) {
         let pause = match current.key.expiry() {
             Some(_) => TEMPORARY_REFRESH_INTERVAL_MIN,
             None => REFRESH_INTERVAL_MIN,
@@ -208,7 +208,7 @@ impl fmt::Debug for S3Credentials {
     }
 }
 
-impl CachedAccessKey {
+impl CurrentAccessKey {
     fn expires_within(&self, time: Duration) -> bool {
         let expiry = self.key.expiry();
         expiry.is_some_and(|end| end <= SystemTime::now() + time)

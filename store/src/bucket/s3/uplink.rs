@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 #[derive(Debug, Default)]
-pub(super) struct UploadSpeedMeter {
+pub(super) struct UplinkMeter {
     bytes_per_second: Option<u64>,
 }
 
-impl UploadSpeedMeter {
+impl UplinkMeter {
     /// Records a successful upload. Small uploads are ignored because latency dominates them.
     pub(super) fn record_upload(&mut self, len: usize, took: Duration) {
         if len >= MEASURED_LEN_MIN {
@@ -37,7 +37,7 @@ mod tests {
 
     #[test]
     fn large_uploads_set_the_speed_and_failures_reset_it() {
-        let mut uplink = UploadSpeedMeter::default();
+        let mut uplink = UplinkMeter::default();
         uplink.record_upload(300, Duration::from_millis(40));
         assert_eq!(uplink.bytes_per_second(), None);
         uplink.record_upload(1_000_000, Duration::from_secs(10));

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 
-use attic_p2p::collector::ReferenceIndex;
+use attic_p2p::collector::PackReferenceIndex;
 use attic_p2p::directory::{Directory, KeylessUnsealer};
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::{NodeId, RecordId};
@@ -71,7 +71,7 @@ pub(super) struct KeeperDriver {
 
 #[derive(Default)]
 pub(super) struct JournalContents {
-    pub(super) references: ReferenceIndex,
+    pub(super) references: PackReferenceIndex,
     pub(super) read: HashSet<String>,
     /// Journalled segments that are not folded yet.
     pub(super) unfolded: Vec<Segment>,

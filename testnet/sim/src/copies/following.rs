@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use attic_p2p::copies::{LogSyncState, PlanTrigger, SweepDepth};
-use attic_p2p::directory::{DirectoryEvent, PathStatus};
+use attic_p2p::directory::{DirectoryChange, PathStatus};
 use attic_p2p::record::{OriginalPush, PathRemovalRecord, Record};
 
 use crate::copies::member::{IN_MEMORY, MemberRunState, SimulatedMember};
@@ -46,22 +46,22 @@ impl CopySimulation {
             for change in std::mem::take(&mut self.members[at].logs.changes) {
                 if matches!(
                     change,
-                    DirectoryEvent::Member(_)
-                        | DirectoryEvent::Cache(_)
-                        | DirectoryEvent::Everything
+                    DirectoryChange::Member(_)
+                        | DirectoryChange::Cache(_)
+                        | DirectoryChange::Everything
                 ) {
                     self.members[at].logs.sync();
                 }
                 match change {
-                    DirectoryEvent::Path { cache, hash } => {
+                    DirectoryChange::Path { cache, hash } => {
                         paths.extend(
                             self.paths
                                 .iter()
                                 .find(|path| path.cache == cache && path.hash == hash),
                         );
                     }
-                    DirectoryEvent::Cache(cache) => _ = caches.insert(cache),
-                    DirectoryEvent::Everything => {
+                    DirectoryChange::Cache(cache) => _ = caches.insert(cache),
+                    DirectoryChange::Everything => {
                         is_everything = true;
                         caches.extend(self.caches.iter().copied());
                     }

@@ -7,7 +7,7 @@ use std::collections::btree_map::Entry;
 use std::time::Duration;
 
 use attic_p2p::copies::{
-    CacheMembers, KeepReply, LAPSE_AFTER, LocalNodeState, PromisedCopies, SearchReason,
+    CacheMembers, KeepReply, LAPSE_AFTER, LocalNodeState, PromisedCopies, SearchGoal,
     ShortfallReasons, StorageCapacity,
 };
 use attic_p2p::handover::PathHandover;
@@ -44,16 +44,11 @@ impl CopySimulation {
                 return;
             }
             let build = builds.swap_remove(self.random.below(builds.len() as u64) as usize);
-            self.begin_handover(at, build, SearchReason::Evict);
+            self.begin_handover(at, build, SearchGoal::Evict);
         }
     }
 
-    pub(super) fn begin_handover(
-        &mut self,
-        at: usize,
-        build: SimulatedVersion,
-        goal: SearchReason,
-    ) {
+    pub(super) fn begin_handover(&mut self, at: usize, build: SimulatedVersion, goal: SearchGoal) {
         if let Entry::Vacant(entry) = self.members[at].handovers.entry(build.path) {
             entry.insert(PathHandover::restored(true)).begin_request();
             self.begin_search(at, build, goal);
@@ -87,7 +82,7 @@ impl CopySimulation {
                 }
             } else if is_sole || self.must_keep(at, stored) {
                 duties.insert(path);
-                self.begin_search(at, build, SearchReason::Leave);
+                self.begin_search(at, build, SearchGoal::Leave);
             }
         }
         self.members[at].paths_to_hand_over = Some(duties);
@@ -132,7 +127,7 @@ impl CopySimulation {
         true
     }
 
-    pub(super) fn begin_search(&mut self, at: usize, build: SimulatedVersion, goal: SearchReason) {
+    pub(super) fn begin_search(&mut self, at: usize, build: SimulatedVersion, goal: SearchGoal) {
         if self
             .searches
             .iter()
@@ -167,23 +162,23 @@ impl CopySimulation {
         let successor = pending.search.successor();
         let is_moving = pending.search.has(KeepReply::Working);
         match pending.goal {
-            SearchReason::Repair => {}
-            SearchReason::Evict | SearchReason::Yield => {
+            SearchGoal::Repair => {}
+            SearchGoal::Evict | SearchGoal::Yield => {
                 self.end_handover(at, build, pending.search.successor_of_handover());
                 if is_moving && self.has_mutant(Mutant::EvictsUnconfirmed) {
                     self.members[at].delete(path);
                 }
             }
-            SearchReason::Leave if successor.is_some() => {
+            SearchGoal::Leave if successor.is_some() => {
                 if let Some(duties) = &mut self.members[at].paths_to_hand_over {
                     duties.remove(&path);
                 }
             }
             // A leaving member retries, but gives up eventually.
-            SearchReason::Leave if is_moving && self.random.chance(0.95) => {
-                self.begin_search(at, build, SearchReason::Leave)
+            SearchGoal::Leave if is_moving && self.random.chance(0.95) => {
+                self.begin_search(at, build, SearchGoal::Leave)
             }
-            SearchReason::Leave => {}
+            SearchGoal::Leave => {}
         }
     }
 

@@ -2,7 +2,7 @@
 
 use attic_p2p::ids::CacheId;
 use attic_p2p::record::{
-    AddedPathSignatures, AddedSignatures, CacheConfig, OriginalPush, PathRecord, Record,
+    AddedPathSignatures, CacheConfig, OriginalPush, PathRecord, Record, SignatureNotes,
 };
 use attic_p2p::signed::Signed;
 use attic_store::{PublicKey, SecretKey};
@@ -76,7 +76,7 @@ impl CopySimulation {
             .filter_map(|path| self.renewal(next, path));
         let mut records: Vec<Record> = renewals.map(Record::Path).collect();
         let ended_keys = vec![old.name().to_owned()];
-        records.push(Record::Notes(AddedSignatures {
+        records.push(Record::Notes(SignatureNotes {
             cache,
             ended_keys,
             paths: Vec::new(),
@@ -171,7 +171,7 @@ impl CopySimulation {
             }
         }
         if !notes.is_empty() {
-            records.push(Record::Notes(AddedSignatures {
+            records.push(Record::Notes(SignatureNotes {
                 cache,
                 ended_keys: Vec::new(),
                 paths: notes,

@@ -2,7 +2,7 @@
 
 use attic_p2p::copies::{
     KeepReply, LogSyncState, PathAction, PathMismatch, PathPlanInputs, PlanTrigger,
-    RejoinedPathOrigin, ReplacedVersion, SearchReason, StoredPath, SweepDepth, plan,
+    RejoinedPathOrigin, ReplacedVersion, SearchGoal, StoredPath, SweepDepth, plan,
 };
 use attic_p2p::directory::PathStatus;
 use attic_p2p::record::{OriginalPush, PathRemovalRecord, Record, RemovalReason};
@@ -29,14 +29,14 @@ impl CopySimulation {
             for action in self.plan_and_apply(at, path, PlanTrigger::Queue) {
                 match action {
                     PathAction::RequestCopies(nar) => {
-                        self.begin_search(at, SimulatedVersion { path, nar }, SearchReason::Repair);
+                        self.begin_search(at, SimulatedVersion { path, nar }, SearchGoal::Repair);
                         continue;
                     }
                     PathAction::FetchRival(nar) => {
                         self.fetch_rival(at, SimulatedVersion { path, nar })
                     }
                     PathAction::HandOver(nar) => {
-                        self.begin_handover(at, SimulatedVersion { path, nar }, SearchReason::Yield)
+                        self.begin_handover(at, SimulatedVersion { path, nar }, SearchGoal::Yield)
                     }
                     PathAction::Wait | PathAction::ReportUnrecorded => {}
                     PathAction::TakeSignatures(_)
@@ -79,7 +79,7 @@ impl CopySimulation {
             }
             for action in self.plan_and_apply(at, path, PlanTrigger::Sweep) {
                 if let PathAction::RequestCopies(nar) = action {
-                    self.begin_search(at, SimulatedVersion { path, nar }, SearchReason::Repair);
+                    self.begin_search(at, SimulatedVersion { path, nar }, SearchGoal::Repair);
                 }
             }
         }

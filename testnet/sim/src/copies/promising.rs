@@ -1,6 +1,6 @@
 //! A simulated member handles a request to keep a path: it checks or fetches the NAR, and promises to keep it.
 
-use attic_p2p::copies::{KeepReply, KeepStep, LocalCopyState, PlanTrigger, SearchReason};
+use attic_p2p::copies::{KeepReply, KeepStep, LocalCopyState, PlanTrigger, SearchGoal};
 use attic_p2p::directory::PathStatus;
 use attic_p2p::ids::NodeId;
 use attic_p2p::record::{LogPosition, PathRecord, Record};
@@ -18,7 +18,7 @@ impl CopySimulation {
         let Some(to) = running.find(|to| self.members[*to].logs.id == node) else {
             return KeepReply::Declined;
         };
-        let handover = (goal != SearchReason::Repair).then_some(&pending.frontiers[..]);
+        let handover = (goal != SearchGoal::Repair).then_some(&pending.frontiers[..]);
         if handover.is_some() && (self.members[to].is_older || self.members[at].is_older) {
             self.fetch_logs(to, at);
             self.members[to].confirmed.remove(&build.path);

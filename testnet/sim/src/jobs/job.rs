@@ -2,7 +2,7 @@
 
 use attic_p2p::identity::Identity;
 use attic_p2p::membership::certificate::{
-    CertIssuer, Certificate, CertificateSubject, Delegation, DelegationPurpose,
+    CertIssuer, Certificate, CertificateSubject, DelegatedKeyUsage, Delegation,
 };
 use attic_p2p::membership::invite::InviteKey;
 use attic_p2p::membership::scopes::Scopes;
@@ -69,7 +69,7 @@ fn certificate(
         version: VERSION,
         cluster,
         key: key.id(),
-        usage: DelegationPurpose::Invite,
+        usage: DelegatedKeyUsage::Invite,
         role: Role::Member,
         scopes: Scopes::all(),
         serial: [0; 16],

@@ -9,7 +9,7 @@ use attic_p2p::peer_stats::DownloadUrgency;
 use attic_p2p::provider;
 use attic_p2p::record::Record;
 use attic_p2p::replica::ReplicaEvent;
-use attic_p2p::wire::{ChunkRange, DeltaBaseId, DeltaBaseOffer, Frame, RequestPriority};
+use attic_p2p::wire::{ChunkRange, DeltaBaseName, DeltaBaseOffer, Frame, RequestPriority};
 use attic_store::delta::BaseRegion;
 
 use crate::content::{ChunkIdentity, NarIndex, SimulatedNar};
@@ -451,7 +451,7 @@ impl SimulatedWorld {
 fn base_of(nar: &SimulatedNar, ranges: &[ChunkRange]) -> Box<DeltaBaseOffer> {
     let chunks: u32 = ranges.iter().map(|range| range.count).sum();
     Box::new(DeltaBaseOffer {
-        name: DeltaBaseId {
+        name: DeltaBaseName {
             path: nar.hash,
             nar: nar.object.nar,
         },

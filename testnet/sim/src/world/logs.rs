@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use attic_p2p::directory::DirectoryEvent;
+use attic_p2p::directory::DirectoryChange;
 use attic_p2p::ids::NodeId;
 use attic_p2p::log::LogStore;
 use attic_p2p::record::{NarTag, PathRemovalRecord, Record, RemovalReason};
@@ -158,21 +158,21 @@ impl SimulatedWorld {
     }
 
     /// Applies directory changes to the host's served paths, downloads and gate.
-    fn apply_changes(&mut self, at: HostIndex, changes: &[DirectoryEvent]) {
+    fn apply_changes(&mut self, at: HostIndex, changes: &[DirectoryChange]) {
         self.check_logs_never_shrink(at);
         let mut everything = false;
         let mut members = false;
         for change in changes {
             match change {
-                DirectoryEvent::Path { hash, .. } => self.refresh_path(at, *hash),
-                DirectoryEvent::Holders(tag) => self.holders_changed(at, *tag),
-                DirectoryEvent::Member(_) => members = true,
-                DirectoryEvent::Cache(_) | DirectoryEvent::Everything => everything = true,
-                DirectoryEvent::Attachment { .. }
-                | DirectoryEvent::Grant(_)
-                | DirectoryEvent::Pins(_)
-                | DirectoryEvent::PromiseWithdrawn(_)
-                | DirectoryEvent::Durable(_) => {}
+                DirectoryChange::Path { hash, .. } => self.refresh_path(at, *hash),
+                DirectoryChange::Holders(tag) => self.holders_changed(at, *tag),
+                DirectoryChange::Member(_) => members = true,
+                DirectoryChange::Cache(_) | DirectoryChange::Everything => everything = true,
+                DirectoryChange::Attachment { .. }
+                | DirectoryChange::Grant(_)
+                | DirectoryChange::Pins(_)
+                | DirectoryChange::PromiseWithdrawn(_)
+                | DirectoryChange::Durable(_) => {}
             }
         }
         if members || everything {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use attic_p2p::ids::NodeId;
 use attic_p2p::provider::{self, LocalCopy, ProviderTaskId};
-use attic_p2p::wire::{ChunkedNarId, Frame, SectionAvailability};
+use attic_p2p::wire::{ChunkedNarId, Frame, HeldSections};
 use bytes::Bytes;
 
 use crate::content::ChunkIdentity;
@@ -68,8 +68,8 @@ impl SimulatedWorld {
         let is_complete =
             host.store.complete.contains(&nar) || host.behaviour == HostBehaviour::Boasts;
         let have = match host.downloads.get(&nar) {
-            _ if is_complete => SectionAvailability::Complete,
-            Some(download) => SectionAvailability::Partial(download.fetch.stored().clone()),
+            _ if is_complete => HeldSections::Complete,
+            Some(download) => HeldSections::Partial(download.fetch.stored().clone()),
             None => return provider::ProviderEvent::Absent { task },
         };
         let copy = LocalCopy {

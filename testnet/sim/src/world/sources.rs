@@ -1,6 +1,6 @@
 //! Simulated hosts find the sources of a NAR, announce their downloads, and request copies of pushed paths.
 
-use attic_p2p::copies::{CacheMembers, LocalNodeState, SearchReason};
+use attic_p2p::copies::{CacheMembers, LocalNodeState, SearchGoal};
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::{CopyPolicy, NarTag};
 use attic_p2p::wire::{Frame, RequestPriority};
@@ -117,7 +117,7 @@ impl SimulatedWorld {
         // These hosts write no promises into their logs.
         copies.promised_by.push(host.node);
         let search =
-            cache_members.start_search(directory, replica.log(), &copies, SearchReason::Repair);
+            cache_members.start_search(directory, replica.log(), &copies, SearchGoal::Repair);
         for node in search.next_members() {
             if let Some(to) = self.index(node) {
                 self.send(at, to, HostMessage::Keep { nar });

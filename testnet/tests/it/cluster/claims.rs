@@ -1,6 +1,6 @@
 //! Tests which members may claim a build, so that others wait for it, and which members see the claim.
 
-use attic_node_core::api::builds::{BuildAdvice, BuildAdviceRequest, CallingNixProcess};
+use attic_node_core::api::builds::{BuildAdvice, BuildAdviceRequest, NixCommand};
 use testnet::cluster::ProcessCluster;
 use testnet::http::Request;
 use testnet::nix::{NixClient, NixKeyPair, built_path, random_path};
@@ -24,7 +24,7 @@ fn request(cache: &str, would_start: bool) -> Request {
 }
 
 fn request_for(output: &str, cache: &str, would_start: bool) -> Request {
-    let command = CallingNixProcess {
+    let command = NixCommand {
         id: 1,
         caches: vec![cache.parse().unwrap()],
         pushes_to: cache.parse().ok(),

@@ -6,7 +6,7 @@
 
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::{CacheId, NodeId};
-use attic_p2p::membership::revocation::RevokeTarget;
+use attic_p2p::membership::revocation::RevocationSubject;
 use attic_p2p::record::{CacheConfig, CacheGenesis, Record};
 use attic_p2p::signed::Signed;
 use attic_store::CacheName;
@@ -109,7 +109,7 @@ impl CacheConfigWriter {
         if !self.is_orphaned(id) {
             return Err(LogChangeError::NotOwner);
         }
-        let signed = self.members.sign_revocation(RevokeTarget::Cache(id));
+        let signed = self.members.sign_revocation(RevocationSubject::Cache(id));
         let revocation = signed.map_err(|_| LogChangeError::Orphaned)?;
         let commit = self.writer.append(vec![Record::Revoke(revocation)]);
         Ok(commit.wait()?)
@@ -120,7 +120,7 @@ impl CacheConfigWriter {
         // Local revocations may not be in the log yet.
         let revocations = &self.members.view().revocations;
         let is_excluded = |node: &NodeId| {
-            revocations.get(RevokeTarget::Node(*node)).is_some() || self.view.is_revoked(*node)
+            revocations.get(RevocationSubject::Node(*node)).is_some() || self.view.is_revoked(*node)
         };
         !creators.is_empty()
             && creators.iter().all(is_excluded)

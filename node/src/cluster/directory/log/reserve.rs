@@ -8,13 +8,13 @@ use attic_store::Store;
 /// The free space that neither other members' logs nor this node's *checkpoints* (restatements of its entire log) may
 /// use. The default is none.
 #[derive(Clone, Default)]
-pub(crate) struct FreeSpaceFloor {
+pub(crate) struct DiskReserve {
     store: Option<Store>,
     /// This many bytes stay free for this node's own records, for removals, and for compaction.
     pub(crate) free_min: u64,
 }
 
-impl FreeSpaceFloor {
+impl DiskReserve {
     /// Reserves 8 MiB, or 1/32 of a small disk. The store refuses pushes long before the reserve is reached.
     pub(crate) fn for_store(store: &Store) -> Self {
         let disk = store.disk_space().map_or(0, |(disk, _)| disk);

@@ -23,7 +23,7 @@ pub(crate) struct CapacityTracker {
 
 #[derive(Default)]
 struct CapacityState {
-    protected: Option<CachedUnevictableBytes>,
+    protected: Option<ProtectedBytes>,
     /// The size of the copies that are being fetched.
     reserved: u64,
     /// The size of a push that is about to arrive, and until when that space is kept free.
@@ -175,7 +175,7 @@ impl CapacityTracker {
             Some(_) | None => {
                 let started_at = Instant::now();
                 let bytes = self.store.protected_bytes()? + usage.derived_bytes;
-                self.state.lock().protected = Some(CachedUnevictableBytes {
+                self.state.lock().protected = Some(ProtectedBytes {
                     bytes,
                     pack_bytes: usage.pack_bytes,
                     counted_at: Instant::now(),
@@ -191,7 +191,7 @@ impl CapacityTracker {
 
 /// A cached count of the bytes that may not be evicted. Counting them requires a scan of the store.
 #[derive(Clone, Copy)]
-struct CachedUnevictableBytes {
+struct ProtectedBytes {
     bytes: u64,
     /// The size of the pack files at the time of the count.
     pack_bytes: u64,
@@ -199,7 +199,7 @@ struct CachedUnevictableBytes {
     took: Duration,
 }
 
-impl CachedUnevictableBytes {
+impl ProtectedBytes {
     /// Returns whether the count may be reused: a new scan would take too much CPU time, or the store is unchanged.
     fn is_fresh(&self, pack_bytes: u64) -> bool {
         let age = self.counted_at.elapsed();

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, HashSet};
 use std::time::{Duration, Instant};
 
 use attic_p2p::log::LogError;
-use attic_p2p::record::{PathReads, PathTag, Record, RemovalReason};
+use attic_p2p::record::{PathTag, Record, RemovalReason, TouchRecord};
 use attic_store::liveness::{PathUseGraph, UnusedPaths};
 use attic_store::{CacheName, StoreError, StorePathHash};
 use thiserror::Error;
@@ -155,7 +155,7 @@ impl PathRetention {
         let mut commit = PendingCommit::default();
         for (hour, paths) in hours {
             for paths in paths.chunks(TOUCHED_PER_RECORD) {
-                let touch = PathReads {
+                let touch = TouchRecord {
                     cache: cache.id,
                     hour,
                     paths: paths.to_vec(),

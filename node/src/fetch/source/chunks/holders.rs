@@ -15,7 +15,7 @@ use futures::future::BoxFuture;
 use crate::bucket::SharedBucket;
 use crate::caches::announced_nar::AnnouncedNar;
 use crate::cluster::directory::events::{ClusterEvent, EventSubscription};
-use crate::cluster::directory::provenance::ChunkReuseChecker;
+use crate::cluster::directory::provenance::NarProvenance;
 use crate::cluster::exchange::bucket::BUCKET;
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::requests::delta_bases::{BaseCandidate, choose_base, find_candidates};
@@ -86,7 +86,7 @@ pub(crate) struct ClusterHolders {
     pub(crate) slow_holders: SlowHolderDetector,
     pub(crate) finder: Arc<PathFinder>,
     /// Decides which caches are entitled to a NAR's bytes, so that shared chunks cannot leak private data.
-    pub(crate) provenance: Arc<ChunkReuseChecker>,
+    pub(crate) provenance: Arc<NarProvenance>,
     pub(crate) bucket: Option<Arc<SharedBucket>>,
 }
 

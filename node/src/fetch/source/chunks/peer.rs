@@ -12,7 +12,7 @@ use attic_p2p::fetch::{FetchEvent, STALLED_AFTER, SourceTier, WAIT_MAX};
 use attic_p2p::ids::NodeId;
 use attic_p2p::link::{PeerLink, Reachability};
 use attic_p2p::progress::RATE_SPAN;
-use attic_p2p::wire::{SectionAvailability, SectionSet};
+use attic_p2p::wire::{HeldSections, SectionSet};
 use tokio::time::Instant;
 
 use crate::cluster::exchange::link::PendingCall;
@@ -28,7 +28,7 @@ pub(super) struct TransferPeer {
     /// Whether any reply to `query` has arrived, if only the names of other downloaders.
     pub(super) has_replied: bool,
     /// The sections that the peer has, or `None` until it reports them.
-    pub(super) have: Option<SectionAvailability>,
+    pub(super) have: Option<HeldSections>,
     /// Whether the peer could not send a chunk of those sections.
     pub(super) has_lost_chunk: bool,
     scheduler_sync: SchedulerSyncState,
@@ -72,7 +72,7 @@ impl TransferPeer {
         }
     }
 
-    pub(super) fn set_have(&mut self, have: SectionAvailability) {
+    pub(super) fn set_have(&mut self, have: HeldSections) {
         self.have = Some(have);
         self.scheduler_sync = SchedulerSyncState::Stale;
     }
@@ -90,7 +90,7 @@ impl TransferPeer {
 
     /// The scheduler forgets a peer that reports `Nothing`. This one will soon have chunks, so it is announced again.
     fn resend_if_forgotten(&mut self) {
-        if self.have == Some(SectionAvailability::Nothing) {
+        if self.have == Some(HeldSections::Nothing) {
             self.scheduler_sync = SchedulerSyncState::Stale;
         }
     }
@@ -112,8 +112,8 @@ impl TransferPeer {
         if self.scheduler_sync == SchedulerSyncState::Stale
             && let Some(mut have) = self.have.clone()
         {
-            if have == SectionAvailability::Nothing && (shares_work || self.intent.is_some()) {
-                have = SectionAvailability::Partial(SectionSet::empty(len));
+            if have == HeldSections::Nothing && (shares_work || self.intent.is_some()) {
+                have = HeldSections::Partial(SectionSet::empty(len));
             }
             let tier = self.tier;
             events.push(FetchEvent::SourceAnnounced { node, tier, have });
@@ -154,7 +154,7 @@ impl TransferPeer {
 
     /// Returns whether the search for sources may count on this peer: it has not reported `Nothing` or stalled for 1 s.
     pub(super) fn may_deliver(&self) -> bool {
-        self.have != Some(SectionAvailability::Nothing) && !self.has_stalled()
+        self.have != Some(HeldSections::Nothing) && !self.has_stalled()
     }
 
     /// Returns whether a wired holder still keeps the transfer off wireless peers. Unlike [`Self::may_deliver`], it
@@ -162,7 +162,7 @@ impl TransferPeer {
     /// each NAR of a closure does not wait that long again.
     pub(super) fn is_alive(&self) -> bool {
         let is_dead = self.has_stalled() && self.link.silence() >= DEAD_AFTER;
-        self.have != Some(SectionAvailability::Nothing) && !is_dead && !self.is_withholding()
+        self.have != Some(HeldSections::Nothing) && !is_dead && !self.is_withholding()
     }
 
     /// Returns whether this NAR's chunks are overdue. They may be queued for long if the link delivers other NARs.
@@ -178,7 +178,7 @@ impl TransferPeer {
         self.has_lost_chunk
             || matches!(
                 self.have,
-                Some(SectionAvailability::Nothing | SectionAvailability::Partial(_))
+                Some(HeldSections::Nothing | HeldSections::Partial(_))
             )
     }
 
@@ -199,7 +199,7 @@ impl TransferPeer {
     fn has_chunks(&self) -> bool {
         matches!(
             self.have,
-            Some(SectionAvailability::Complete | SectionAvailability::Partial(_))
+            Some(HeldSections::Complete | HeldSections::Partial(_))
         )
     }
 

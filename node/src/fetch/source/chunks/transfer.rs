@@ -10,7 +10,7 @@ use std::time::Duration;
 use attic_p2p::fetch::{FetchError, FetchEvent, SourceTier};
 use attic_p2p::ids::NodeId;
 use attic_p2p::provider;
-use attic_p2p::wire::{SectionAvailability, SectionSet};
+use attic_p2p::wire::{HeldSections, SectionSet};
 use attic_store::StoreError;
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -207,7 +207,7 @@ impl RunningChunkTransfer {
         let ranked = self
             .peers
             .iter()
-            .filter(|(_, peer)| peer.is_holder || peer.have != Some(SectionAvailability::Nothing))
+            .filter(|(_, peer)| peer.is_holder || peer.have != Some(HeldSections::Nothing))
             .filter(|(node, peer)| {
                 !is_queued || (peer.has_replied && is_idle(*node) && !self.is_blocked(peer))
             })
@@ -472,9 +472,9 @@ impl RunningChunkTransfer {
         let mut covered = scheduler.fetch.stored().clone();
         for peer in self.peers.values() {
             match &peer.have {
-                Some(SectionAvailability::Complete) => covered = SectionSet::full(covered.len()),
-                Some(SectionAvailability::Partial(have)) => insert_all(&mut covered, have.iter()),
-                Some(SectionAvailability::Nothing) | None => {}
+                Some(HeldSections::Complete) => covered = SectionSet::full(covered.len()),
+                Some(HeldSections::Partial(have)) => insert_all(&mut covered, have.iter()),
+                Some(HeldSections::Nothing) | None => {}
             }
         }
         if covered.is_full() {
@@ -533,12 +533,12 @@ impl RunningChunkTransfer {
             (ReplyData::Have(have), Some(known)) if have == *known => return,
             (ReplyData::Have(have), _) => return peer.set_have(have),
             (ReplyData::Intent(sections), _) => return peer.set_intent(sections),
-            (ReplyData::Gained(sections), Some(SectionAvailability::Partial(have))) => {
+            (ReplyData::Gained(sections), Some(HeldSections::Partial(have))) => {
                 insert_all(have, sections.iter().copied());
                 FetchEvent::SectionsGained { node, sections }
             }
             // The peer has started fetching.
-            (ReplyData::Gained(sections), Some(SectionAvailability::Nothing)) => {
+            (ReplyData::Gained(sections), Some(HeldSections::Nothing)) => {
                 let Some(map) = self.download.chunk_map() else {
                     // The section count is still unknown, so query the peer again later.
                     self.peers.remove(&node);
@@ -546,7 +546,7 @@ impl RunningChunkTransfer {
                 };
                 let mut have = SectionSet::empty(map.layout.sections());
                 insert_all(&mut have, sections);
-                return peer.set_have(SectionAvailability::Partial(have));
+                return peer.set_have(HeldSections::Partial(have));
             }
             (ReplyData::Downloaders(nodes), _) => return self.add_downloaders(nodes),
             // The next search for sources queries this peer again.

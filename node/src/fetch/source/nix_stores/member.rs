@@ -18,7 +18,7 @@ use crate::cluster::network::nix_store_query::{NixStoreQuery, NixStoreReply};
 use crate::fetch::source::nix_stores::link::MemberStoreLink;
 use crate::fetch::source::nix_stores::lookups::{NarinfoBatcher, NoReply};
 use crate::nix_store::archive::PIECE_LEN;
-use crate::nix_store::filter::{ApproximatePathSet, FilterHashAndDiff};
+use crate::nix_store::filter::{ApproximatePathSet, FilterSummary};
 use crate::nix_store::rules::OfferScope;
 
 /// One member that shares its Nix store. The `NixStoreSource` consults its filters before it queries the member.
@@ -142,7 +142,7 @@ impl MemberStore {
     }
 
     /// Returns the filter with the summary's hash. Unless it is known already, it is fetched in parts of `PIECE_LEN`.
-    async fn fetch_filter(&self, summary: &FilterHashAndDiff) -> Option<Bytes> {
+    async fn fetch_filter(&self, summary: &FilterSummary) -> Option<Bytes> {
         let name = summary.filter;
         let known = |(_, set): &(_, ApproximatePathSet)| set.filter(&name);
         if let Some(filter) = self.state.lock().sets.iter().find_map(known) {

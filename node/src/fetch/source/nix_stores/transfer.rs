@@ -36,7 +36,7 @@ use crate::fetch::source::deltas::DeltaDecoder;
 use crate::fetch::source::nix_stores::bases::DeltaBaseFinder;
 use crate::fetch::source::nix_stores::member::MemberStore;
 use crate::fetch::source::nix_stores::progress::PieceProgress;
-use crate::fetch::source::nix_stores::unhashed::UnverifiedPieceSenders;
+use crate::fetch::source::nix_stores::unhashed::UnhashedPieceSenders;
 use crate::fetch::source::nix_stores::window::{DownloadPriority, PiecePermit, QueuedPiece};
 use crate::metrics::Origin;
 use crate::nix_store::archive::{PIECE_LEN, piece_range};
@@ -94,7 +94,7 @@ impl PieceTransfer {
             priority: DownloadPriority::new(move || shared.urgency() < DownloadUrgency::Ahead),
             bases: is_first.then(|| Arc::clone(&self.bases)),
             decoder: OnceCell::new(),
-            unhashed: UnverifiedPieceSenders::new(
+            unhashed: UnhashedPieceSenders::new(
                 self.cache,
                 &self.info,
                 check,
@@ -179,7 +179,7 @@ struct PieceFetcher {
     /// This is set once a base has been sought, and contains `None` if there is none.
     decoder: OnceCell<Option<Arc<DeltaDecoder>>>,
     /// The members that have sent pieces after checking only the size of their copy, which may thus be damaged.
-    unhashed: UnverifiedPieceSenders,
+    unhashed: UnhashedPieceSenders,
     cache: CacheId,
     info: PathInfo,
     /// The members that have not failed yet.

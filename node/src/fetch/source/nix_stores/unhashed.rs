@@ -22,7 +22,7 @@ use crate::nix_store::checks::CheckLevel;
 use crate::sys::task::spawn;
 
 /// The senders of unhashed pieces in one attempt of a `PieceTransfer`, which creates this and consults it.
-pub(super) struct UnverifiedPieceSenders {
+pub(super) struct UnhashedPieceSenders {
     nar: NarHash,
     query: NixStoreQuery,
     check: CheckLevel,
@@ -31,7 +31,7 @@ pub(super) struct UnverifiedPieceSenders {
     senders: Mutex<BTreeMap<NodeId, Arc<MemberStore>>>,
 }
 
-impl UnverifiedPieceSenders {
+impl UnhashedPieceSenders {
     /// Creates an empty set. `check` is the least check that members must make in this attempt.
     pub(super) fn new(
         cache: CacheId,

@@ -25,7 +25,7 @@ use crate::fetch::download::spec::DownloadPurpose;
 use crate::fetch::source::race::choice::{
     ChoiceInputs, PerSide, ProgressSample, RaceSide, should_fetch,
 };
-use crate::fetch::source::race::sides::{RaceSources, SILENT_AFTER};
+use crate::fetch::source::race::sides::{RaceSides, SILENT_AFTER};
 use crate::metrics::Origin;
 use crate::sys::task::spawn;
 
@@ -71,7 +71,7 @@ enum RetryDecision {
 impl DownloadRace {
     pub(crate) fn start(
         downloads: &Arc<Downloads>,
-        sources: RaceSources,
+        sources: RaceSides,
         purpose: DownloadPurpose,
     ) -> Self {
         let state = watch::Sender::new(RaceState {
@@ -116,7 +116,7 @@ impl DownloadRace {
 
 struct RaceTask {
     downloads: Arc<Downloads>,
-    sources: RaceSources,
+    sources: RaceSides,
     state: watch::Sender<RaceState>,
     is_awaited: Arc<AtomicBool>,
 }

@@ -24,7 +24,7 @@ use crate::fetch::source::upstream::UpstreamSource;
 use crate::fetch::source::upstream::transfer::DelegationPolicy;
 
 /// Describes both sides of a race, with the speed meter that compares them. The `RaceSourceFinder` creates it.
-pub(crate) struct RaceSources {
+pub(crate) struct RaceSides {
     pub(super) finder: Arc<PathFinder>,
     pub(super) queues: Arc<QueuePositions>,
     pub(super) members: Arc<dyn RemoteNar>,
@@ -41,7 +41,7 @@ pub(crate) struct RaceSources {
     pub(super) meter: Arc<Mutex<SpeedMeter>>,
 }
 
-impl RaceSources {
+impl RaceSides {
     /// Returns the inputs for choosing a side, as they are before either side has begun.
     pub(super) fn choice_inputs(&self) -> ChoiceInputs {
         ChoiceInputs {

@@ -22,7 +22,7 @@ use tokio::time::timeout;
 use crate::caches::Cache;
 use crate::cluster::directory::events::ClusterEvent;
 use crate::cluster::network::context::ClusterContext;
-use crate::cluster::network::query::NarPartRequest;
+use crate::cluster::network::query::NarPullRequest;
 use crate::cluster::paths::planner::PathPlanner;
 use crate::cluster::requests::finder::PathFinder;
 use crate::cluster::requests::pull::{NarPullParams, PullClient, PullTimeLimits};
@@ -156,7 +156,7 @@ impl DownloadDelegate {
         parts: &Sender<PipeMessage>,
         received: &AtomicU64,
     ) -> Result<(), &'static str> {
-        let pull = NarPartRequest {
+        let pull = NarPullRequest {
             cache: self.cache,
             hash: *info.path.hash(),
             nar: info.nar_hash,

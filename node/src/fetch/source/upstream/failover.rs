@@ -22,10 +22,10 @@ use tokio_util::sync::CancellationToken;
 
 use crate::fetch::source::upstream::delegate::DownloadDelegate;
 use crate::fetch::source::upstream::health::UpstreamHealth;
-use crate::fetch::source::upstream::lookup::NarinfoFinder;
+use crate::fetch::source::upstream::lookup::NarinfoLookups;
 use crate::fetch::source::upstream::narinfo::FoundNarinfo;
 use crate::fetch::source::upstream::permits::{DownloadPermit, DownloadPermits};
-use crate::sys::decode::{CompressionFormat, Decoder};
+use crate::sys::decode::{ContentEncoding, Decoder};
 use crate::sys::http_client::{FetchError, ResumeState, RetryState};
 use crate::sys::log::chain;
 use crate::sys::pipe::{BodyReader, PipeMessage};
@@ -33,16 +33,16 @@ use crate::sys::task::spawn;
 
 /// Reads a NAR for an upstream transfer, and returns each byte once. It must be used on a blocking thread.
 pub(super) struct FailoverReader {
-    lookups: Arc<NarinfoFinder>,
+    lookups: Arc<NarinfoLookups>,
     /// The narinfo from the upstream to try first. Any other source must supply the NAR that it describes.
     first: Arc<FoundNarinfo>,
-    control: Arc<TransferLimitsAndCounters>,
+    control: Arc<TransferControl>,
     delegates: VecDeque<DownloadDelegate>,
     /// The indices of the upstreams that were tried.
     tried: BTreeSet<usize>,
     current: Option<DownloadAttempt>,
     /// The earlier sources that supplied a part of the NAR.
-    earlier: Vec<UpstreamOrPeer>,
+    earlier: Vec<NarSupplier>,
     read_len: u64,
     /// Whether a peer failed midway. The read then fails, and the caller discards the withheld bytes and restarts.
     peer_broke_off: bool,
@@ -53,7 +53,7 @@ pub(super) struct FailoverReader {
 }
 
 /// Admits, counts and stops the requests of one transfer.
-pub(super) struct TransferLimitsAndCounters {
+pub(super) struct TransferControl {
     pub(super) permits: DownloadPermits,
     pub(super) stop: CancellationToken,
     /// Counts the bytes from all sources, as they were transferred.
@@ -62,7 +62,7 @@ pub(super) struct TransferLimitsAndCounters {
     pub(super) nar_bytes: Arc<AtomicU64>,
 }
 
-impl TransferLimitsAndCounters {
+impl TransferControl {
     /// Waits for a permit to download a NAR. Returns `None` if the transfer is cancelled.
     pub(super) async fn permit(
         &self,
@@ -75,13 +75,13 @@ impl TransferLimitsAndCounters {
 }
 
 #[derive(Clone)]
-enum UpstreamOrPeer {
+enum NarSupplier {
     Upstream(Arc<FoundNarinfo>),
     Peer(DownloadDelegate),
 }
 
 struct DownloadAttempt {
-    supplier: UpstreamOrPeer,
+    supplier: NarSupplier,
     /// The number of NAR bytes that earlier sources have supplied.
     begun_at: u64,
     decoder: Decoder<HashingReader>,
@@ -98,9 +98,9 @@ enum InterruptionCause {
 impl FailoverReader {
     /// Creates a reader that tries `delegates` first. Without a `permit`, it acquires one when it needs an upstream.
     pub(super) fn new(
-        lookups: &Arc<NarinfoFinder>,
+        lookups: &Arc<NarinfoLookups>,
         first: Arc<FoundNarinfo>,
-        control: &Arc<TransferLimitsAndCounters>,
+        control: &Arc<TransferControl>,
         delegates: VecDeque<DownloadDelegate>,
         permit: Option<DownloadPermit>,
     ) -> Self {
@@ -133,7 +133,7 @@ impl FailoverReader {
     /// Returns whether the entire NAR came from a peer.
     pub(super) fn came_from_peer(&self) -> bool {
         let supplier = self.current.as_ref().map(|attempt| &attempt.supplier);
-        self.earlier.is_empty() && matches!(supplier, Some(UpstreamOrPeer::Peer(..)))
+        self.earlier.is_empty() && matches!(supplier, Some(NarSupplier::Peer(..)))
     }
 
     /// Records that the data read is not the expected NAR.
@@ -153,11 +153,11 @@ impl FailoverReader {
         self.fault = Some(fault.to_owned());
     }
 
-    fn blame(&self, supplier: &UpstreamOrPeer, fault: &str) {
+    fn blame(&self, supplier: &NarSupplier, fault: &str) {
         match supplier {
-            UpstreamOrPeer::Upstream(narinfo) => self.lookups.mark_wrong(narinfo, fault),
+            NarSupplier::Upstream(narinfo) => self.lookups.mark_wrong(narinfo, fault),
             // A peer is only avoided for a while, not banned: it may just have passed on a faulty upstream's bytes.
-            UpstreamOrPeer::Peer(peer) => peer.skip(),
+            NarSupplier::Peer(peer) => peer.skip(),
         }
     }
 
@@ -167,7 +167,7 @@ impl FailoverReader {
             tracing::info!(nar = %self.first.info.nar_hash, fault, "NAR taken from elsewhere");
         }
         if let Some(attempt) = &self.current
-            && let UpstreamOrPeer::Upstream(narinfo) = &attempt.supplier
+            && let NarSupplier::Upstream(narinfo) = &attempt.supplier
             && let Some(expected) = narinfo.file_hash
             && expected != FileHash::from_bytes(attempt.hash.lock().finish())
         {
@@ -183,13 +183,13 @@ impl FailoverReader {
             return;
         };
         if self.read_len > attempt.begun_at {
-            self.peer_broke_off |= matches!(attempt.supplier, UpstreamOrPeer::Peer(..));
+            self.peer_broke_off |= matches!(attempt.supplier, NarSupplier::Peer(..));
             self.earlier.push(attempt.supplier.clone());
         }
         self.fault = Some(match attempt.interruption.get() {
             Some(InterruptionCause::Peer(why)) => (*why).to_owned(),
             Some(InterruptionCause::Upstream(error)) => {
-                if let (UpstreamOrPeer::Upstream(narinfo), true) =
+                if let (NarSupplier::Upstream(narinfo), true) =
                     (&attempt.supplier, error.is_not_found())
                 {
                     self.lookups.skip_nar(narinfo);
@@ -223,7 +223,7 @@ impl FailoverReader {
     }
 
     /// Chooses a delegate, else the first upstream, else another with the same NAR. For an upstream, it takes a permit.
-    async fn next_supplier(&mut self) -> Option<UpstreamOrPeer> {
+    async fn next_supplier(&mut self) -> Option<NarSupplier> {
         let lookups = &self.lookups;
         let first = &self.first;
         let control = &self.control;
@@ -232,7 +232,7 @@ impl FailoverReader {
         }
         // Peers send NARs from the start only.
         if self.read_len == 0 && !self.delegates.is_empty() {
-            return self.delegates.pop_front().map(UpstreamOrPeer::Peer);
+            return self.delegates.pop_front().map(NarSupplier::Peer);
         }
         let is_untried = self.tried.insert(first.upstream);
         let upstream = &lookups.upstreams[first.upstream];
@@ -252,18 +252,18 @@ impl FailoverReader {
         if self.permit.is_none() {
             self.permit = control.permit(&control.permits, &narinfo).await;
         }
-        Some(UpstreamOrPeer::Upstream(narinfo))
+        Some(NarSupplier::Upstream(narinfo))
     }
 
     /// Starts a task that downloads, and chains the readers of its bytes: content encoding, file hash, decompression.
-    fn begin_attempt(&self, supplier: UpstreamOrPeer) -> io::Result<DownloadAttempt> {
+    fn begin_attempt(&self, supplier: NarSupplier) -> io::Result<DownloadAttempt> {
         let (parts, mut body) = BodyReader::channel();
         let hash = Arc::default();
         let interruption = Arc::default();
         let content_encoding = Arc::new(OnceLock::new());
         let (narinfo, encoding) = match &supplier {
-            UpstreamOrPeer::Upstream(narinfo) => (narinfo, narinfo.compression.into()),
-            UpstreamOrPeer::Peer(_) => (&self.first, CompressionFormat::Zstd),
+            NarSupplier::Upstream(narinfo) => (narinfo, narinfo.compression.into()),
+            NarSupplier::Peer(_) => (&self.first, ContentEncoding::Zstd),
         };
         let forwarder = BodyForwarder {
             lookups: Arc::clone(&self.lookups),
@@ -274,13 +274,13 @@ impl FailoverReader {
             content_encoding: Arc::clone(&content_encoding),
         };
         match &supplier {
-            UpstreamOrPeer::Upstream(_) => spawn(forwarder.read_upstream()),
-            UpstreamOrPeer::Peer(peer) => spawn(forwarder.read_peer(peer.clone())),
+            NarSupplier::Upstream(_) => spawn(forwarder.read_upstream()),
+            NarSupplier::Peer(peer) => spawn(forwarder.read_peer(peer.clone())),
         };
         // This waits for the response, which sets `content_encoding`. The first read returns any error again.
         let _ = body.fill_buf();
         let input: Box<dyn BufRead + Send> = match content_encoding.get() {
-            None | Some(CompressionFormat::Identity) => Box::new(body),
+            None | Some(ContentEncoding::Identity) => Box::new(body),
             Some(outer) => Box::new(BufReader::new(Decoder::new(*outer, body)?)),
         };
         let file = HashingReader {
@@ -311,7 +311,7 @@ impl Read for FailoverReader {
                     self.abandon(&short);
                 }
                 Ok(len) => {
-                    self.used_peer |= matches!(attempt.supplier, UpstreamOrPeer::Peer(..));
+                    self.used_peer |= matches!(attempt.supplier, NarSupplier::Peer(..));
                     self.read_len += len as u64;
                     let nar_bytes = &self.control.nar_bytes;
                     nar_bytes.fetch_add(len as u64, Ordering::Relaxed);
@@ -331,13 +331,13 @@ impl Read for FailoverReader {
 
 /// A task that streams a file to the reader, until the file is complete, the reader is dropped, or it is cancelled.
 struct BodyForwarder {
-    lookups: Arc<NarinfoFinder>,
+    lookups: Arc<NarinfoLookups>,
     narinfo: Arc<FoundNarinfo>,
     parts: Sender<PipeMessage>,
-    control: Arc<TransferLimitsAndCounters>,
+    control: Arc<TransferControl>,
     interruption: Arc<OnceLock<InterruptionCause>>,
     /// The HTTP content encoding, which is set before the first part. Nix decodes it before the narinfo's compression.
-    content_encoding: Arc<OnceLock<CompressionFormat>>,
+    content_encoding: Arc<OnceLock<ContentEncoding>>,
 }
 
 impl BodyForwarder {

@@ -32,7 +32,7 @@ use crate::sys::task::spawn;
 use crate::sys::tls::client_config;
 
 /// Finds narinfos for the `UpstreamSource`, and caches hits and misses. Every result has a trusted signature.
-pub(super) struct NarinfoFinder {
+pub(super) struct NarinfoLookups {
     pub(super) upstreams: Vec<UpstreamServer>,
     /// The time for which a client waits for a lookup. An upstream that responds later gets no queries for a while.
     pub(super) deadline: Duration,
@@ -87,7 +87,7 @@ impl UpstreamReply {
     }
 }
 
-impl NarinfoFinder {
+impl NarinfoLookups {
     pub(super) fn new(
         config: &Config,
         upstreams: impl IntoIterator<Item = (UpstreamConfig, UpstreamMetrics)>,

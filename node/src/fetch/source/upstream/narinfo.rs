@@ -11,7 +11,7 @@ use url::Url;
 /// An upstream's narinfo with a verified signature.
 pub(super) struct FoundNarinfo {
     pub(super) info: PathInfo,
-    /// The index of the upstream in `NarinfoFinder::upstreams`.
+    /// The index of the upstream in `NarinfoLookups::upstreams`.
     pub(super) upstream: usize,
     pub(super) url: Url,
     pub(super) compression: Compression,

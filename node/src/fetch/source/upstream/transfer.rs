@@ -26,8 +26,8 @@ use crate::fetch::download::publish::{PathToPublish, PublicationKind};
 use crate::fetch::download::remote::{NarTransfer, RemoteNar};
 use crate::fetch::download::spec::{DownloadKey, DownloadSpec, WithheldBytes};
 use crate::fetch::source::upstream::delegate::{DelegateFinder, DownloadDelegate};
-use crate::fetch::source::upstream::failover::{FailoverReader, TransferLimitsAndCounters};
-use crate::fetch::source::upstream::lookup::NarinfoFinder;
+use crate::fetch::source::upstream::failover::{FailoverReader, TransferControl};
+use crate::fetch::source::upstream::lookup::NarinfoLookups;
 use crate::fetch::source::upstream::narinfo::FoundNarinfo;
 use crate::fetch::source::upstream::permits::{DownloadPermit, DownloadPermits};
 use crate::metrics::Origin;
@@ -36,7 +36,7 @@ use crate::sys::task::blocking;
 
 /// The state that all downloads from upstreams share.
 pub(super) struct UpstreamContext {
-    pub(super) lookups: Arc<NarinfoFinder>,
+    pub(super) lookups: Arc<NarinfoLookups>,
     pub(super) publisher: Publisher,
     pub(super) delegates: ClusterSlot<Arc<DelegateFinder>>,
     /// Limits the NARs that are read from an upstream.
@@ -277,7 +277,7 @@ impl UpstreamTransfer {
     ) -> FailoverReader {
         let context = &self.nar.context;
         let narinfo = &self.nar.narinfo;
-        let control = Arc::new(TransferLimitsAndCounters {
+        let control = Arc::new(TransferControl {
             permits: context.direct_permits.clone(),
             stop: self.stop.clone(),
             wire_bytes: Arc::clone(&download.wire_bytes),

@@ -15,8 +15,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use attic_p2p::collector::{
-    AbortReason, ClockReadings, CollectionPlan, Collector, KeepReason, PackState, PlanInput,
-    RecordLiveness, ReferenceOverflow, RepackReason, SafetyLimits, outdated_keys,
+    ClockReadings, CollectionPlan, Collector, KeepReason, PackState, PlanInput, RecordLiveness,
+    ReferenceOverflow, RepackReason, SafetyLimits, StopReason, outdated_keys,
 };
 use attic_p2p::ids::{NodeId, RecordId};
 use attic_p2p::journal::{
@@ -41,7 +41,7 @@ use crate::jobs::bucket::backlog::WriteError;
 use crate::jobs::bucket::collect::dead_packs::{DeadPack, read_dead_packs, write_dead_packs};
 use crate::jobs::bucket::collect::journal_cache::JournalCache;
 use crate::jobs::bucket::journal_logs::decode;
-use crate::jobs::bucket::write_behind::{BucketUploader, read_condemnations};
+use crate::jobs::bucket::uploader::{BucketUploader, read_condemnations};
 use crate::sys::clock::unix_now;
 use crate::sys::file::FileError;
 use crate::sys::random::random;
@@ -139,10 +139,10 @@ pub(super) async fn find_broken_paths(
 }
 
 /// Describes why nothing was condemned, with a hint if the user can do something about it.
-fn describe_abort(stop: &AbortReason, lost: &[StorePath]) -> String {
+fn describe_abort(stop: &StopReason, lost: &[StorePath]) -> String {
     match stop {
-        AbortReason::TooMany { .. } => format!("{stop}: if that is right, `gc --force`"),
-        AbortReason::Lost { .. } if !lost.is_empty() => {
+        StopReason::TooMany { .. } => format!("{stop}: if that is right, `gc --force`"),
+        StopReason::Lost { .. } if !lost.is_empty() => {
             let names = lost.iter().take(LOST_NAMED_MAX).map(StorePath::to_string);
             let named = names.collect::<Vec<_>>().join(", ");
             let more = match lost.len().saturating_sub(LOST_NAMED_MAX) {
@@ -153,7 +153,7 @@ fn describe_abort(stop: &AbortReason, lost: &[StorePath]) -> String {
                 "{stop}, and no node that answers has a copy of {named}{more}: push that again, or remove it"
             )
         }
-        AbortReason::Damaged { .. } | AbortReason::ClockSkew { .. } | AbortReason::Lost { .. } => {
+        StopReason::Damaged { .. } | StopReason::ClockSkew { .. } | StopReason::Lost { .. } => {
             stop.to_string()
         }
     }
@@ -161,7 +161,7 @@ fn describe_abort(stop: &AbortReason, lost: &[StorePath]) -> String {
 
 fn has_lost_packs(plan: &CollectionPlan) -> bool {
     let mut stops = plan.abort_reasons.iter();
-    stops.any(|stop| matches!(stop, AbortReason::Lost { .. }))
+    stops.any(|stop| matches!(stop, StopReason::Lost { .. }))
 }
 
 /// The inputs of one collection. The records in `gone` count as dead even if they are still live in the logs.

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use attic_p2p::fetch::{SOURCES_MAX, SourceTier};
 use attic_p2p::ids::NodeId;
-use attic_p2p::wire::SectionAvailability;
+use attic_p2p::wire::HeldSections;
 
 use crate::cluster::exchange::bucket::BUCKET;
 use crate::cluster::exchange::link::DataRequest;
@@ -95,7 +95,7 @@ impl RunningChunkTransfer {
         if let Some(bucket) = self.peers.get_mut(&BUCKET)
             && matches!(
                 bucket.have,
-                Some(SectionAvailability::Nothing | SectionAvailability::Partial(_))
+                Some(HeldSections::Nothing | HeldSections::Partial(_))
             )
             && bucket.has_replied
             && let Some(query) = self.context.send(BUCKET, request, &self.listener)

@@ -33,7 +33,7 @@ pub(crate) mod step_runner;
 /// The event loop in `service/members/reactor.rs` calls it when the directory has changed. Commands and jobs call it to
 /// change a cache on all members. Each [`ApplyStep`] is idempotent, and a failed one is retried until it succeeds. The
 /// methods block, so async code calls them through [`HasLogWriter::blocking`].
-pub(crate) struct LocalCacheUpdater {
+pub(crate) struct DirectoryApplier {
     local: Arc<LocalNode>,
     view: DirectoryView,
     members: Arc<MembershipState>,
@@ -52,7 +52,7 @@ pub(crate) struct LocalCacheUpdater {
     became_due: Notify,
 }
 
-impl LocalCacheUpdater {
+impl DirectoryApplier {
     pub(crate) fn new(configs: Arc<CacheConfigWriter>, planner: Arc<PathPlanner>) -> Self {
         Self {
             local: Arc::clone(&configs.local),
@@ -106,7 +106,7 @@ impl LocalCacheUpdater {
     }
 }
 
-impl HasLogWriter for LocalCacheUpdater {
+impl HasLogWriter for DirectoryApplier {
     fn writer(&self) -> &LogWriter {
         &self.writer
     }

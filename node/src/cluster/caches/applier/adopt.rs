@@ -14,11 +14,11 @@ use attic_store::{CacheName, SecretKey};
 
 use crate::caches::settings::CacheSettings;
 use crate::caches::{Cache, CacheError, SharedCache};
-use crate::cluster::caches::apply::LocalCacheUpdater;
+use crate::cluster::caches::applier::DirectoryApplier;
 use crate::cluster::files::ClusterFileError;
 use crate::cluster::replica::change_error::LogChangeError;
 
-impl LocalCacheUpdater {
+impl DirectoryApplier {
     /// Updates the local caches. One whose name is taken locally gets a permanent distinct name ([`fallback_names`]).
     ///
     /// **Errors**: returns the first error, after it has tried all caches. Changed settings take effect even if they
@@ -206,7 +206,7 @@ impl LocalCacheUpdater {
         Ok(detached.into_iter().find(can_reattach))
     }
 
-    /// Reattaches a detached cache. [`LocalCacheUpdater::finish_rejoining`] reconciles its paths later.
+    /// Reattaches a detached cache. [`DirectoryApplier::finish_rejoining`] reconciles its paths later.
     fn reattach(&self, left: &Cache, config: &CacheConfig) -> Result<Arc<Cache>, LogChangeError> {
         let leads = self.configs.leads(config, /* is_rejoining */ true)?;
         let founded = &config.genesis.name;

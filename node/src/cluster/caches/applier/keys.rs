@@ -9,11 +9,11 @@ use attic_p2p::signed::StatementSigner;
 use attic_store::SecretKey;
 
 use crate::caches::{Cache, CacheError, SharedCache};
-use crate::cluster::caches::apply::LocalCacheUpdater;
+use crate::cluster::caches::applier::DirectoryApplier;
 use crate::cluster::caches::configs::grants::secret_context;
 use crate::cluster::replica::change_error::LogChangeError;
 
-impl LocalCacheUpdater {
+impl DirectoryApplier {
     /// Installs the signing keys granted to this node, and deletes those that it may no longer use.
     /// The [`resign`](crate::jobs::keys::resign) job signs the existing paths soon after.
     ///

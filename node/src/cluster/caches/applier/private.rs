@@ -5,27 +5,27 @@
 
 use std::collections::BTreeMap;
 
-use attic_p2p::directory::DirectoryEvent;
+use attic_p2p::directory::DirectoryChange;
 use attic_p2p::ids::CacheId;
 use attic_store::StorePathHash;
 
 use crate::caches::CacheError;
 use crate::caches::audience::PrivateCacheId;
 use crate::caches::private_history::HistoryUpdate;
-use crate::cluster::caches::apply::LocalCacheUpdater;
+use crate::cluster::caches::applier::DirectoryApplier;
 
-impl LocalCacheUpdater {
+impl DirectoryApplier {
     pub(super) fn remember_private_caches(&self) -> Result<(), CacheError> {
         self.remember_private(|id| self.view.directory().all_known_paths(id))
     }
 
     pub(super) fn remember_private_paths(
         &self,
-        changes: &[DirectoryEvent],
+        changes: &[DirectoryChange],
     ) -> Result<(), CacheError> {
         let mut changed = BTreeMap::<CacheId, Vec<StorePathHash>>::new();
         for change in changes {
-            if let DirectoryEvent::Path { cache, hash } = change {
+            if let DirectoryChange::Path { cache, hash } = change {
                 changed.entry(*cache).or_default().push(*hash);
             }
         }

@@ -1,12 +1,12 @@
 //! Reconciles the caches that this node had before it left the cluster, and has *reattached* (shared again) on its
 //! return. Meanwhile, members may have removed paths, and this node may have changed paths, settings and keys.
 
-use crate::cluster::caches::apply::LocalCacheUpdater;
-use crate::cluster::caches::apply::adopt::is_rejoining;
+use crate::cluster::caches::applier::DirectoryApplier;
+use crate::cluster::caches::applier::adopt::is_rejoining;
 use crate::cluster::paths::inspector::left_long_ago;
 use crate::cluster::replica::change_error::LogChangeError;
 
-impl LocalCacheUpdater {
+impl DirectoryApplier {
     /// Reconciles reattached caches once this node has caught up with a member: it deletes removed paths and announces
     /// unknown ones. Returns false if that has to wait. After an error, the next call starts over.
     pub(super) fn finish_rejoining(&self) -> Result<bool, LogChangeError> {

@@ -47,7 +47,7 @@ use crate::cluster::replica::writer::LogWriter;
 use crate::fetch::source::cluster_path::ClusterPathFetcher;
 use crate::jobs::bucket::backlog::{RETRY_BACKOFF, UploadBacklog, WriteError};
 use crate::jobs::bucket::journal::JournalWriter;
-use crate::jobs::bucket::missing_nars::NarDownloader;
+use crate::jobs::bucket::nar_downloader::NarDownloader;
 use crate::jobs::bucket::packing::{PackUploader, PathToUpload};
 use crate::jobs::bucket::reupload_list::ReuploadList;
 use crate::sys::clock::until_next_second;

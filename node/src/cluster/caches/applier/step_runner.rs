@@ -6,17 +6,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use attic_p2p::copies::SweepDepth;
-use attic_p2p::directory::DirectoryEvent;
+use attic_p2p::directory::DirectoryChange;
 use thiserror::Error;
 
-use crate::cluster::caches::apply::LocalCacheUpdater;
+use crate::cluster::caches::applier::DirectoryApplier;
 use crate::cluster::caches::steps::{ApplyStep, ApplySteps, steps_for};
 use crate::cluster::directory::events::ClusterEvent;
 use crate::cluster::replica::change_error::LogChangeError;
 use crate::cluster::replica::writer::HasLogWriter;
 use crate::sys::worker::{UNTIL_WOKEN, Worker};
 
-pub(crate) struct StepRetrier(pub(crate) Arc<LocalCacheUpdater>);
+pub(crate) struct StepRetrier(pub(crate) Arc<DirectoryApplier>);
 
 #[derive(Debug, Error)]
 #[error("{step}")]
@@ -44,7 +44,7 @@ impl Worker for StepRetrier {
     }
 
     async fn step(&mut self) -> Result<Duration, ApplyStepError> {
-        self.0.blocking(LocalCacheUpdater::retry_due_steps).await
+        self.0.blocking(DirectoryApplier::retry_due_steps).await
     }
 
     async fn woken(&mut self) {
@@ -52,7 +52,7 @@ impl Worker for StepRetrier {
     }
 }
 
-impl LocalCacheUpdater {
+impl DirectoryApplier {
     /// Runs `steps` for a command that needs to know the result.
     ///
     /// **Errors**: returns the error of the first of `steps` that failed. That step stays due, and the others have run.
@@ -74,7 +74,7 @@ impl LocalCacheUpdater {
     }
 
     /// Runs the steps that these changes of the *directory* (the state that the logs yield) need, and returns them.
-    pub(crate) fn apply_changes(&self, changes: &[DirectoryEvent]) -> ApplySteps {
+    pub(crate) fn apply_changes(&self, changes: &[DirectoryChange]) -> ApplySteps {
         let done = self.run_or_retry(changes.iter().flat_map(steps_for).collect());
         // A full disk leaves parts of the logs in memory. The retrier keeps trying to write them.
         if self.view.replica().log().has_unwritten() {
@@ -143,7 +143,7 @@ impl LocalCacheUpdater {
                 // A new read key has decrypted records of a private cache, so all later steps must run again.
                 if self.writer.keys.install_granted()? {
                     pass.remaining
-                        .extend(steps_for(&DirectoryEvent::Everything).range(ApplyStep::Caches..));
+                        .extend(steps_for(&DirectoryChange::Everything).range(ApplyStep::Caches..));
                 }
                 self.writer.keys.save()?;
             }
