@@ -556,7 +556,25 @@ impl<L: LogStore> Replica<L> {
             | Record::Touch(_)
             | Record::Pin(_)
             | Record::Sealed(_) => !self.is_nearly_full(),
-            _ => true,
+            Record::Member(_)
+            | Record::Revoke(_)
+            | Record::Cache(_)
+            | Record::Grant(_)
+            | Record::Release(_)
+            | Record::Unpin(_)
+            | Record::Remove(_)
+            | Record::Fork(_)
+            | Record::DependsOn(_)
+            | Record::Left(_)
+            | Record::Durable(_)
+            | Record::RevokedTokens(_)
+            | Record::Rights(_)
+            | Record::Tombstones(_)
+            | Record::Withdraw(_)
+            | Record::Contact(_)
+            | Record::Presence(_)
+            | Record::Forget(_)
+            | Record::Unknown { .. } => true,
         }
     }
 

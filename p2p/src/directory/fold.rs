@@ -789,7 +789,22 @@ fn is_valid_when_sealed(inside: &Record, cache: CacheId) -> bool {
         Record::Attachment(attachment) => attachment.cache == cache,
         Record::Promise(promises) | Record::Withdraw(promises) => promises.cache == cache,
         Record::Have(_) | Record::Release(_) | Record::PathPart(_) => true,
-        _ => false,
+        Record::Member(_)
+        | Record::Revoke(_)
+        | Record::Grant(_)
+        | Record::Unpin(_)
+        | Record::Remove(_)
+        | Record::Sealed(_)
+        | Record::Fork(_)
+        | Record::DependsOn(_)
+        | Record::Left(_)
+        | Record::Durable(_)
+        | Record::RevokedTokens(_)
+        | Record::Rights(_)
+        | Record::Contact(_)
+        | Record::Presence(_)
+        | Record::Forget(_)
+        | Record::Unknown { .. } => false,
     }
 }
 

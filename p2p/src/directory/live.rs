@@ -167,7 +167,21 @@ impl Directory {
             Record::Member(_) | Record::Release(_) | Record::Withdraw(_) => false,
             Record::Contact(contact) => self.contact(self.nodes.name(author)) == Some(contact),
             Record::Presence(presence) => self.presence(self.nodes.name(author)) == Some(*presence),
-            _ => true,
+            // These stay for ever, or `restate` keeps their live items.
+            Record::Revoke(_)
+            | Record::Have(_)
+            | Record::Unpin(_)
+            | Record::Remove(_)
+            | Record::Sealed(_)
+            | Record::Fork(_)
+            | Record::DependsOn(_)
+            | Record::Durable(_)
+            | Record::RevokedTokens(_)
+            | Record::Tombstones(_)
+            | Record::Notes(_)
+            | Record::Promise(_)
+            | Record::Forget(_)
+            | Record::Unknown { .. } => true,
         }
     }
 }
