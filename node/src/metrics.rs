@@ -371,33 +371,18 @@ mod tests {
     #[test]
     fn every_series_exists_at_zero() {
         let text = Metrics::new().text();
-        for series in [
-            "attic_node_http_requests_total{route=\"narinfo\",status=\"2xx\"} 0",
-            "attic_node_http_requests_total{route=\"other\",status=\"5xx\"} 0",
-            "attic_node_sent_bytes_total{source=\"local\"} 0",
-            "attic_node_narinfo_hits_total{source=\"upstream\"} 0",
-            "attic_node_narinfo_misses_total 0",
-            "attic_node_gc_runs_total 0",
-            "attic_node_gc_expired_paths_total 0",
-            "attic_node_bucket_requests_total 0",
-            "attic_node_bucket_waiting_paths 0",
-            "attic_node_bucket_unreachable 0",
-            "attic_node_bucket_gc_runs_total 0",
-            "attic_node_bucket_gc_failures_total 0",
-            "attic_node_bucket_gc_deleted_packs_total 0",
-            "attic_node_bucket_gc_freed_bytes_total 0",
-            "attic_node_connections 0",
-            "attic_node_push_chunks_known_total 0",
-            "attic_node_store_damaged_nars 0",
-            "attic_node_store_bytes 0",
-            "attic_node_mesh_gossip_lag_segments 0",
-            "attic_node_mesh_gossip_queue_paths 0",
-            "attic_node_mesh_copies_queue_paths 0",
-            "attic_node_mesh_gossip_sent_total 0",
-        ] {
-            assert!(text.contains(series), "{series}\n{text}");
+        let mut lines = text.lines().peekable();
+        let mut families = 0;
+        while let Some(line) = lines.next() {
+            if line.starts_with("# TYPE ") {
+                families += 1;
+                let next = lines.peek();
+                assert!(next.is_some_and(|next| !next.starts_with('#')), "{line}");
+            } else if !line.starts_with('#') && !line.starts_with("attic_node_process_") {
+                assert!(line.ends_with(" 0") || line.ends_with(" 0.0"), "{line}");
+            }
         }
-        assert!(text.contains("attic_node_process_resident_memory_bytes "));
+        assert!(families > 100, "{text}");
     }
 
     /// Cluster counters are also exported under their legacy gauge names.
