@@ -1,13 +1,13 @@
 //! Parses the few fields of an X.509 certificate that are checked when it is trusted directly, without a chain.
-//!
-//! **Source**: RFC 5280, section 4.1.
 
 use std::net::IpAddr;
+use std::time::Duration;
 
-use der::asn1::{AnyRef, GeneralizedTime, ObjectIdentifier, UtcTime};
-use der::{Decode, Encode, Reader, SliceReader, Tag, TagNumber, Tagged};
 use rustls::CertificateError;
 use rustls::pki_types::{ServerName, SubjectPublicKeyInfoDer, UnixTime};
+use x509_parser::extensions::GeneralName;
+use x509_parser::parse_x509_certificate;
+use x509_parser::time::ASN1Time;
 
 pub(crate) struct X509Certificate {
     pub(crate) public_key: SubjectPublicKeyInfoDer<'static>,
@@ -21,29 +21,24 @@ pub(crate) struct X509Certificate {
 impl X509Certificate {
     /// Parses DER; `None` if it is not a certificate. Does not check its signature.
     pub(crate) fn parse(der: &[u8]) -> Option<Self> {
-        // The fields are in the certificate's first item, `tbsCertificate`. Version 1 omits the version field.
-        let fields = items(*items(AnyRef::from_der(der).ok()?)?.first()?)?;
-        let has_version = context_tag(*fields.first()?) == Some(VERSION);
-        let fields = &fields[usize::from(has_version)..];
-        let [_serial, _algorithm, issuer, validity, subject, key, ..] = *fields else {
+        let ([], certificate) = parse_x509_certificate(der).ok()? else {
             return None;
         };
-        let [not_before, not_after] = items(validity)?[..] else {
-            return None;
-        };
-        let mut all_fields = fields.iter();
-        let mut hosts = match all_fields.find(|field| context_tag(**field) == Some(EXTENSIONS)) {
-            Some(extensions) => alternative_names(*extensions)?,
-            None => Vec::new(),
-        };
+        let names = certificate.subject_alternative_name().ok()?;
+        let mut hosts: Vec<String> = names
+            .iter()
+            .flat_map(|extension| &extension.value.general_names)
+            .filter_map(host)
+            .collect();
         if hosts.is_empty() {
-            hosts.extend(common_name(subject));
+            let common_name = certificate.subject().iter_common_name().last();
+            hosts.extend(common_name.map(|name| String::from_utf8_lossy(name.as_slice()).into()));
         }
         Some(Self {
-            public_key: key.to_der().ok()?.into(),
-            is_self_issued: issuer == subject,
-            not_before: time(not_before)?,
-            not_after: time(not_after)?,
+            public_key: certificate.public_key().raw.to_vec().into(),
+            is_self_issued: certificate.issuer().as_raw() == certificate.subject().as_raw(),
+            not_before: unix_time(certificate.validity().not_before)?,
+            not_after: unix_time(certificate.validity().not_after)?,
             hosts,
         })
     }
@@ -83,83 +78,26 @@ fn matches(host: &str, server: &ServerName<'_>) -> bool {
     }
 }
 
-fn alternative_names(extensions: AnyRef<'_>) -> Option<Vec<String>> {
-    let mut extensions = items(*items(extensions)?.first()?)?.into_iter();
-    let Some(names) = extensions.find_map(|extension| value_of(extension, SUBJECT_ALT_NAME)) else {
-        return Some(Vec::new());
-    };
-    let names = items(AnyRef::from_der(names.value()).ok()?)?;
-    let host = |name: AnyRef<'_>| match context_tag(name)? {
-        DNS_NAME => Some(text(name)),
-        IP_ADDRESS => {
-            let v4 = <[u8; 4]>::try_from(name.value()).map(IpAddr::from);
-            let v6 = <[u8; 16]>::try_from(name.value()).map(IpAddr::from);
+fn host(name: &GeneralName<'_>) -> Option<String> {
+    match *name {
+        GeneralName::DNSName(name) => Some(name.to_owned()),
+        GeneralName::IPAddress(bytes) => {
+            let v4 = <[u8; 4]>::try_from(bytes).map(IpAddr::from);
+            let v6 = <[u8; 16]>::try_from(bytes).map(IpAddr::from);
             Some(v4.or(v6).ok()?.to_string())
         }
         _ => None,
-    };
-    Some(names.into_iter().filter_map(host).collect())
-}
-
-fn common_name(subject: AnyRef<'_>) -> Option<String> {
-    items(subject)?
-        .into_iter()
-        .filter_map(items)
-        .flatten()
-        .rev()
-        .find_map(|attribute| value_of(attribute, COMMON_NAME))
-        .map(text)
-}
-
-/// The value of an extension or attribute, if it is of this kind.
-fn value_of(entry: AnyRef<'_>, kind: ObjectIdentifier) -> Option<AnyRef<'_>> {
-    match items(entry)?[..] {
-        [id, .., value] if id.value() == kind.as_bytes() => Some(value),
-        _ => None,
     }
 }
 
-/// The contents of a sequence, a set or an explicit tag.
-fn items(outer: AnyRef<'_>) -> Option<Vec<AnyRef<'_>>> {
-    let mut reader = SliceReader::new(outer.value()).ok()?;
-    let mut items = Vec::new();
-    while !reader.is_finished() {
-        items.push(AnyRef::decode(&mut reader).ok()?);
-    }
-    Some(items)
+fn unix_time(time: ASN1Time) -> Option<UnixTime> {
+    let seconds = u64::try_from(time.timestamp()).ok()?;
+    Some(UnixTime::since_unix_epoch(Duration::from_secs(seconds)))
 }
-
-/// The number of a context-specific tag.
-fn context_tag(item: AnyRef<'_>) -> Option<TagNumber> {
-    match item.tag() {
-        Tag::ContextSpecific { number, .. } => Some(number),
-        _ => None,
-    }
-}
-
-fn text(item: AnyRef<'_>) -> String {
-    String::from_utf8_lossy(item.value()).into_owned()
-}
-
-fn time(item: AnyRef<'_>) -> Option<UnixTime> {
-    let since_1970 = match item.decode_as::<UtcTime>() {
-        Ok(time) => time.to_unix_duration(),
-        Err(_) => item.decode_as::<GeneralizedTime>().ok()?.to_unix_duration(),
-    };
-    Some(UnixTime::since_unix_epoch(since_1970))
-}
-
-const VERSION: TagNumber = TagNumber(0);
-const EXTENSIONS: TagNumber = TagNumber(3);
-const DNS_NAME: TagNumber = TagNumber(2);
-const IP_ADDRESS: TagNumber = TagNumber(7);
-const COMMON_NAME: ObjectIdentifier = ObjectIdentifier::new_unwrap("2.5.4.3");
-const SUBJECT_ALT_NAME: ObjectIdentifier = ObjectIdentifier::new_unwrap("2.5.29.17");
 
 #[cfg(test)]
 mod tests {
     use std::process::Command;
-    use std::time::Duration;
 
     use super::*;
 
