@@ -23,7 +23,7 @@ pub(crate) use self::activity::BytesWritten;
 use self::activity::{ActivityClock, TrackedBody};
 pub(crate) use self::address::TokenError;
 pub use self::address::{BearerToken, Endpoint};
-pub(crate) use self::error::ClientError;
+pub(crate) use self::error::{ClientError, ConnectFailure};
 use self::error::{PLAIN_TEXT_ERROR, Result, error_body, is_web_page, root_cause};
 pub(crate) use self::local_node::{LocalNodeCheck, connectable_address, serving_address};
 pub(crate) use self::retry::RetryPolicy;
@@ -322,7 +322,11 @@ impl Client {
 
     fn transport_error(&self, call: &ApiRequest, error: reqwest::Error) -> ClientError {
         if error.is_connect() {
-            ClientError::Unreachable(self.endpoint.clone(), root_cause(&error))
+            ClientError::Unreachable(
+                Box::new(self.endpoint.clone()),
+                ConnectFailure::of(&error),
+                root_cause(&error),
+            )
         } else {
             ClientError::ConnectionLost(call.describe(), root_cause(&error))
         }

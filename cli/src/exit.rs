@@ -5,6 +5,7 @@ use std::io;
 use std::path::PathBuf;
 
 use attic_node_core::api::ErrorKind;
+use attic_node_core::api::bucket::ONLY_KEEPERS_COLLECT;
 use attic_node_core::api::command_hints::{NodeLocation, ShellContext};
 use attic_node_core::config::ConfigError;
 use attic_node_core::node::{StartError, StopError};
@@ -15,8 +16,8 @@ use rustix::process::geteuid;
 use thiserror::Error;
 use tokio::task::JoinError;
 
-use crate::client::{ClientError, TokenError};
-use crate::format::{chain, count};
+use crate::client::{ClientError, ConnectFailure, TokenError};
+use crate::format::count;
 use crate::import::ImportError;
 use crate::nix::NixError;
 use crate::nix::program::NixRunError;
@@ -218,7 +219,9 @@ impl CliError {
             Self::Client(error) | Self::Push(PushError::Client(error)) => {
                 &client_hint(error, shell)?
             }
-            Self::Login(error) if chain(error).contains("certificate") => CERTIFICATE_HINT,
+            Self::Login(ClientError::Unreachable(_, ConnectFailure::Certificate, _)) => {
+                CERTIFICATE_HINT
+            }
             Self::Login(error @ ClientError::Redirected { .. }) => &client_hint(error, shell)?,
             Self::Login(error) if error.is(ErrorKind::Unauthorized) => {
                 "the token does not reach the node: a proxy at this address drops the header Authorization"
@@ -279,9 +282,9 @@ impl CliError {
 
 fn client_hint(error: &ClientError, shell: &ShellContext) -> Option<String> {
     let hint: &str = match error {
-        ClientError::Unreachable(endpoint, cause) => match cause.to_string() {
-            cause if cause.contains("certificate") => CERTIFICATE_HINT,
-            cause if cause.contains("tunnel") => {
+        ClientError::Unreachable(endpoint, failure, _) => match failure {
+            ConnectFailure::Certificate => CERTIFICATE_HINT,
+            ConnectFailure::ProxyTunnel => {
                 "the proxy in HTTPS_PROXY refused: check its login, or add the host to NO_PROXY"
             }
             _ if !endpoint.is_loopback() => REMOTE_HINT,
@@ -338,7 +341,9 @@ fn refusal_hint(error: &ClientError, shell: &ShellContext) -> Option<String> {
             shell.command("s3 check")
         ),
         // Otherwise the message already names the keepers, which are the members that can write the bucket.
-        Some(ErrorKind::NoBucket) if !error.to_string().contains("keeper") => BUCKET_HINT,
+        Some(ErrorKind::NoBucket) if !error.to_string().contains(ONLY_KEEPERS_COLLECT) => {
+            BUCKET_HINT
+        }
         Some(ErrorKind::NoCluster) => &format!(
             "make one with: {}; join one with: {}",
             shell.command("cluster init"),
@@ -389,7 +394,7 @@ fn login_hint(error: &ClientError, name: &str) -> Option<String> {
         _ if error.status() == Some(507) => {
             "remove paths, or ask the node's operator for more room".to_owned()
         }
-        _ if matches!(error, ClientError::Unreachable(_, cause) if !cause.to_string().contains("certificate")) => {
+        _ if matches!(error, ClientError::Unreachable(_, failure, _) if *failure != ConnectFailure::Certificate) => {
             "check your network and proxy, or ask the node's operator whether it runs".to_owned()
         }
         _ => return None,
@@ -533,7 +538,8 @@ mod tests {
     #[test]
     fn remote_node_is_not_to_be_started_here() {
         let endpoint = "https://cache.example.org".parse().unwrap();
-        let error = ClientError::Unreachable(endpoint, "refused".into());
+        let error =
+            ClientError::Unreachable(Box::new(endpoint), ConnectFailure::Other, "refused".into());
         assert_eq!(
             client_hint(&error, &ShellContext::new(NodeLocation::RunByUser)).as_deref(),
             Some(REMOTE_HINT)

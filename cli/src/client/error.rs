@@ -22,7 +22,7 @@ pub enum ClientError {
     #[error("set up HTTP")]
     Setup(#[source] reqwest::Error),
     #[error("connect to {0}")]
-    Unreachable(Endpoint, #[source] ErrorCause),
+    Unreachable(Box<Endpoint>, ConnectFailure, #[source] ErrorCause),
     #[error("no node runs in {}", .0.display())]
     NotRunning(PathBuf),
     #[error("the node in {} is starting or stopping", .0.display())]
@@ -56,6 +56,30 @@ pub enum ClientError {
     /// The response is too long, or does not match this API version.
     #[error("{0}: invalid response")]
     BadResponse(String, #[source] Option<ErrorCause>),
+}
+
+/// Why no connection came about, as far as that decides the hint.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ConnectFailure {
+    Certificate,
+    ProxyTunnel,
+    Other,
+}
+
+impl ConnectFailure {
+    pub(super) fn of(error: &(dyn Error + 'static)) -> Self {
+        if let Some(rustls::Error::InvalidCertificate(_)) = error.downcast_ref() {
+            return Self::Certificate;
+        }
+        // `source` skips the error that an I/O error wraps.
+        let wrapped = error.downcast_ref().and_then(std::io::Error::get_ref);
+        match wrapped.map(|inner| inner as &dyn Error).or(error.source()) {
+            Some(inner) => Self::of(inner),
+            // hyper does not export the type of this error.
+            None if error.to_string().contains("tunnel") => Self::ProxyTunnel,
+            None => Self::Other,
+        }
+    }
 }
 
 impl ClientError {

@@ -10,6 +10,7 @@ use futures::{StreamExt, stream};
 use crate::api::ErrorKind;
 use crate::api::bucket::{
     AwaitUploadReply, AwaitUploadRequest, BucketGcReply, BucketGcRequest, DURABLE_PATHS_MAX,
+    ONLY_KEEPERS_COLLECT,
 };
 use crate::api::failure::Failure;
 use crate::api::report::verify_reply;
@@ -112,7 +113,7 @@ pub(crate) async fn collect_bucket(
     }
     let names = keepers.into_iter().map(|node| cluster.name_of(node));
     let message = format!(
-        "only a keeper with `[s3]` collects the bucket: run this on {}",
+        "{ONLY_KEEPERS_COLLECT} with `[s3]` collects the bucket: run this on {}",
         names.collect::<Vec<_>>().join(" or ")
     );
     Err(Failure::new(ErrorKind::NoBucket, message))
