@@ -67,6 +67,8 @@
 //! | `api` | the JSON types that server and clients share |
 //! | `sys` | tools that know nothing about the node |
 //!
+//! This example works with every later version. All other items of the crate are internal, and may change.
+//!
 //! ```
 //! use attic_node_core::config::{Config, ConfigSources};
 //! use attic_node_core::node::Node;

@@ -20,6 +20,8 @@
 //! - a **claim** tells the others that a member is building a derivation ([`builds`]);
 //! - the [`network`] is the one task that owns all connections, each built on the [`transport`].
 //!
+//! This example works with every later version. All other items of the crate are internal, and may change.
+//!
 //! ```
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! # let dir = tempfile::tempdir()?;

@@ -12,6 +12,8 @@
 //! - a **record** is a frame, a manifest or a change of metadata with a self-describing header ([`record`]);
 //! - a **pack** is a file of records. Packs are the source of truth; everything else is rebuilt from them.
 //!
+//! This example works with every later version. All other items of the crate are internal, and may change.
+//!
 //! ```
 //! use attic_store::{StoreDir, TrustedKeys};
 //! use attic_store::narinfo::{NarInfo, Unverified};
