@@ -25,7 +25,7 @@ use crate::fetch::ahead::plan::PrefetchPlan;
 use crate::fetch::ahead::unfetched::{ClientKey, UnfetchedPaths};
 use crate::fetch::download::error::DownloadError;
 use crate::fetch::resolve::delivery::PrefetchHandle;
-use crate::fetch::resolve::{EarlyDownload, OwnNixStoreUse, PathResolver, RemotePath};
+use crate::fetch::resolve::{ClientLocation, EarlyDownload, PathResolver, RemotePath};
 use crate::metrics::Origin;
 use crate::sys::task::{TaskSet, blocking};
 
@@ -49,7 +49,7 @@ pub(crate) struct Prefetcher {
 pub(crate) struct SessionKey {
     pub(crate) cache: u32,
     pub(crate) ip: Option<IpAddr>,
-    pub(crate) own: OwnNixStoreUse,
+    pub(crate) location: ClientLocation,
     pub(crate) user_agent: String,
 }
 
@@ -64,7 +64,7 @@ pub(crate) struct PrefetchSession {
 /// Starts the downloads of a plan. `requested` wakes it at each request for a NAR, which may let it go further ahead.
 struct PlanRunner {
     plan: Mutex<PrefetchPlan<PlannedNar>>,
-    own: OwnNixStoreUse,
+    location: ClientLocation,
     requested: Notify,
     resolver: Arc<PathResolver>,
     memory: Arc<Semaphore>,
@@ -112,7 +112,7 @@ impl Prefetcher {
         }
         let runner = Arc::new(PlanRunner {
             plan: Mutex::new(PrefetchPlan::new()),
-            own: key.own,
+            location: key.location,
             requested: Notify::new(),
             resolver: Arc::clone(&self.resolver),
             memory: Arc::clone(&self.memory),
@@ -203,7 +203,7 @@ impl PlanRunner {
         });
         let resolver = &self.resolver;
         let lookups = stream::iter(missing.await)
-            .map(|hash| resolver.resolve_path(&cache, hash, OwnNixStoreUse::Hidden));
+            .map(|hash| resolver.resolve_path(&cache, hash, ClientLocation::Local));
         let found: Vec<_> = lookups.buffer_unordered(RESTORED_AT_ONCE).collect().await;
 
         let mut restores = self.restores.lock();
@@ -256,12 +256,15 @@ impl PlanRunner {
             .acquire_many_owned(weight)
             .await;
         self.plan.lock().find(&hash)?;
-        let path = self.resolver.fastest_copy(&cache, path, self.own).await;
+        let path = self
+            .resolver
+            .fastest_copy(&cache, path, self.location)
+            .await;
         if !self.resolver.downloads.has_space(&path.nar.spec()).await {
             return None;
         }
         // If both the cluster's members and an upstream cache have the NAR, these two *sides* race to deliver it.
-        let sides = self.resolver.sides(&cache, &path, self.own).await;
+        let sides = self.resolver.sides(&cache, &path, self.location).await;
         let mut plan = self.plan.lock();
         let planned = plan.find(&hash)?;
         let download =

@@ -72,12 +72,11 @@ impl ClusterSources {
     }
 }
 
-/// Whether this machine's Nix store is a source for a client. It is `Hidden` from a client on this machine, which has
-/// that store already, and in a narinfo lookup by a client that may push. Other code treats `Hidden` as a local client.
+/// Where a client runs. This machine's Nix store is a source only for a `Remote` one, since a `Local` one has it already.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum OwnNixStoreUse {
-    Hidden,
-    Served,
+pub(crate) enum ClientLocation {
+    Local,
+    Remote,
 }
 
 /// A source, with the rules by which a lookup combines it with the earlier sources.
@@ -103,7 +102,7 @@ impl PathResolver {
     async fn sources(
         &self,
         cache: &Cache,
-        own: OwnNixStoreUse,
+        location: ClientLocation,
         stores_lead: impl FnOnce(&ClusterSources, CacheId) -> Option<Duration>,
     ) -> Vec<RankedSource> {
         let ranked = |source, head_start, has_cache_paths| RankedSource {
@@ -117,7 +116,7 @@ impl PathResolver {
             Some(_) => self.cluster.get_once_started().await,
             None => None,
         };
-        if own == OwnNixStoreUse::Served {
+        if location == ClientLocation::Remote {
             let own_store = OwnStoreSource {
                 local: Arc::clone(&self.local),
                 view: cluster.as_ref().map(|cluster| cluster.view.clone()),
@@ -145,7 +144,7 @@ impl PathResolver {
 
     async fn cache_sources(&self, cache: &Cache) -> Vec<RankedSource> {
         let mut sources = self
-            .sources(cache, OwnNixStoreUse::Hidden, |_, _| None)
+            .sources(cache, ClientLocation::Local, |_, _| None)
             .await;
         sources.retain(|ranked| ranked.has_cache_paths);
         sources
@@ -156,11 +155,11 @@ impl PathResolver {
         &self,
         cache: &Arc<Cache>,
         hash: StorePathHash,
-        own: OwnNixStoreUse,
+        location: ClientLocation,
     ) -> Result<RemotePath, Miss> {
         let at_start = self.miss_at_start(cache);
         let stores_lead = |cluster: &ClusterSources, id| cluster.nix_stores.head_start(id, &hash);
-        let sources = self.sources(cache, own, stores_lead).await;
+        let sources = self.sources(cache, location, stores_lead).await;
         let found = find_path(&sources, cache, hash).await;
         found.map_err(|miss| match miss.max(at_start) {
             // Nix cannot get the path from the public cache either.
@@ -198,7 +197,7 @@ impl PathResolver {
         &self,
         cache: &Arc<Cache>,
         path: RemotePath,
-        own: OwnNixStoreUse,
+        location: ClientLocation,
     ) -> RemotePath {
         let hash = *path.info.path.hash();
         let query = NarQuery {
@@ -208,7 +207,7 @@ impl PathResolver {
             encoding: NarEncoding::Plain,
         };
         // Only a client on this machine is sure to request the uncompressed NAR, which is all that a Nix store sends.
-        if own == OwnNixStoreUse::Hidden
+        if location == ClientLocation::Local
             && path.origin == Origin::Peer
             && let Some(id) = cache.settings.shared_as
             && let Some(cluster) = self.cluster.get()
@@ -221,8 +220,13 @@ impl PathResolver {
     }
 
     /// Remembers a served narinfo, so that the path's public cache can deliver the NAR if its members go offline.
-    pub(crate) fn on_narinfo_served(&self, cache: &Cache, path: &RemotePath, own: OwnNixStoreUse) {
-        if own == OwnNixStoreUse::Hidden
+    pub(crate) fn on_narinfo_served(
+        &self,
+        cache: &Cache,
+        path: &RemotePath,
+        location: ClientLocation,
+    ) {
+        if location == ClientLocation::Local
             && let Some(cluster) = self.cluster.get()
         {
             cluster.races.on_narinfo_served(cache, path);
@@ -234,12 +238,12 @@ impl PathResolver {
         &self,
         cache: &Arc<Cache>,
         path: &RemotePath,
-        own: OwnNixStoreUse,
+        location: ClientLocation,
     ) -> Option<RaceSides> {
         let races = &self.cluster.get()?.races;
-        match own {
-            OwnNixStoreUse::Hidden => races.sources_for_own_client(cache, path).await,
-            OwnNixStoreUse::Served => races.sources_for_other_client(cache, path).await,
+        match location {
+            ClientLocation::Local => races.sources_for_own_client(cache, path).await,
+            ClientLocation::Remote => races.sources_for_other_client(cache, path).await,
         }
     }
 
@@ -271,7 +275,7 @@ impl PathResolver {
     pub(crate) async fn store_nar(&self, query: &NarQuery) -> Option<DownloadHandle> {
         // The result is not needed: the lookup queries the peers, in case their announcement has not arrived yet.
         self.published_path(&query.cache, query.path?).await;
-        let sources = self.sources(&query.cache, OwnNixStoreUse::Hidden, |_, _| None);
+        let sources = self.sources(&query.cache, ClientLocation::Local, |_, _| None);
         for ranked in sources.await {
             let Ok(path) = ranked.source.find_nar(query).await else {
                 continue;

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 
 use crate::caches::Cache;
 use crate::fetch::ahead::{PrefetchSession, Prefetcher, SessionKey};
-use crate::fetch::resolve::OwnNixStoreUse;
+use crate::fetch::resolve::ClientLocation;
 use crate::http::host::is_loopback;
 
 /// The client of one connection. Its requests carry it as an extension.
@@ -81,7 +81,7 @@ impl<'a> NixRequest<'a> {
         SessionKey {
             cache: cache.serial,
             ip: self.client.ip,
-            own: own_path_policy(self.head),
+            location: client_location(self.head),
             user_agent: self.user_agent.chars().take(USER_AGENT_LEN_MAX).collect(),
         }
     }
@@ -102,12 +102,12 @@ impl<'a> NixRequest<'a> {
 ///
 /// The local Nix already has that store, and requests such a path only to repair it, so it needs another copy. Virtual
 /// machines of Docker Desktop and QEMU also connect from the loopback address, but they send another `Host`.
-pub(super) fn own_path_policy(head: &Parts) -> OwnNixStoreUse {
+pub(super) fn client_location(head: &Parts) -> ClientLocation {
     let host = head.headers.get(HOST);
     if is_from_loopback(head) && host.is_none_or(|host| is_loopback(host.as_bytes())) {
-        OwnNixStoreUse::Hidden
+        ClientLocation::Local
     } else {
-        OwnNixStoreUse::Served
+        ClientLocation::Remote
     }
 }
 
@@ -179,18 +179,18 @@ mod tests {
     #[test]
     fn the_nix_store_is_hidden_only_from_loopback_clients_with_a_loopback_host() {
         for (address, host, expected) in [
-            ("127.0.0.1:1", "127.0.0.1:7745", OwnNixStoreUse::Hidden),
-            ("127.0.0.1:1", "LocalHost", OwnNixStoreUse::Hidden),
-            ("127.0.0.1:1", "0.0.0.0:7745", OwnNixStoreUse::Hidden),
-            ("[::1]:1", "[::1]:7745", OwnNixStoreUse::Hidden),
+            ("127.0.0.1:1", "127.0.0.1:7745", ClientLocation::Local),
+            ("127.0.0.1:1", "LocalHost", ClientLocation::Local),
+            ("127.0.0.1:1", "0.0.0.0:7745", ClientLocation::Local),
+            ("[::1]:1", "[::1]:7745", ClientLocation::Local),
             (
                 "127.0.0.1:1",
                 "host.docker.internal:7745",
-                OwnNixStoreUse::Served,
+                ClientLocation::Remote,
             ),
-            ("127.0.0.1:1", "10.0.2.2:7745", OwnNixStoreUse::Served),
-            ("172.17.0.2:1", "172.17.0.1:7745", OwnNixStoreUse::Served),
-            ("172.17.0.2:1", "localhost:7745", OwnNixStoreUse::Served),
+            ("127.0.0.1:1", "10.0.2.2:7745", ClientLocation::Remote),
+            ("172.17.0.2:1", "172.17.0.1:7745", ClientLocation::Remote),
+            ("172.17.0.2:1", "localhost:7745", ClientLocation::Remote),
         ] {
             let client = Arc::new(ConnectedClient::new(
                 &address.parse::<SocketAddr>().unwrap(),
@@ -198,7 +198,7 @@ mod tests {
             let request = Request::get("/").extension(client).header(HOST, host);
             let (head, ()) = request.body(()).unwrap().into_parts();
             assert_eq!(
-                own_path_policy(&head),
+                client_location(&head),
                 expected,
                 "{address} asks for {host}"
             );

@@ -22,7 +22,7 @@ use crate::api::inspect::{
 };
 use crate::api::pushers::SameNamePath;
 use crate::auth::Caller;
-use crate::http::client::own_path_policy;
+use crate::http::client::client_location;
 use crate::http::request::{ApiResult, AppState};
 use crate::http::state::HttpServer;
 use crate::service::caches::{browse, lifetime};
@@ -133,7 +133,7 @@ async fn diagnosis(
         &caller,
         cache.clone(),
         hash,
-        own_path_policy(&head),
+        client_location(&head),
     )
     .await?;
     if !query.brief {

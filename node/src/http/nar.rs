@@ -31,7 +31,7 @@ use crate::fetch::download::spec::{DownloadSpec, NarEncoding};
 use crate::fetch::resolve::nar::{NarSearch, ResolvedNar};
 use crate::fetch::resolve::{EarlyDownload, Miss, NarQuery};
 use crate::http::body::{Body, NarBodyReader};
-use crate::http::client::{NixRequest, own_path_policy};
+use crate::http::client::{NixRequest, client_location};
 use crate::http::condition::{RangeSelection, select_range};
 use crate::http::error::not_found;
 use crate::http::headers::{NAR_TYPE, client_has_etag, etag, object_response};
@@ -272,8 +272,8 @@ impl NarRequest<'_> {
         };
         let resolver = &self.server.services.resolver;
         // This machine's Nix store may be a source too, but not for the local Nix, which asks only to repair that copy.
-        let own = own_path_policy(self.head);
-        let mut search = NarSearch::new(resolver, &query, own, select);
+        let location = client_location(self.head);
+        let mut search = NarSearch::new(resolver, &query, location, select);
         // Nix sends `HEAD` only to see whether it must upload a NAR, and a push does not wait.
         let resolved = if self.head.method == Method::HEAD {
             search.search_once().await

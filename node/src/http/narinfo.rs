@@ -18,9 +18,9 @@ use crate::caches::nar_file::{NarFileName, NarSuffix};
 use crate::caches::narinfo_memory::RenderedNarinfo;
 use crate::fetch::download::spec::DownloadSpec;
 use crate::fetch::resolve::hold::{NARINFO_HOLD_MAX, RETRY_EVERY};
-use crate::fetch::resolve::{Miss, OwnNixStoreUse};
+use crate::fetch::resolve::{ClientLocation, Miss};
 use crate::http::body::Body;
-use crate::http::client::{NixRequest, own_path_policy, supports_zstd};
+use crate::http::client::{NixRequest, client_location, supports_zstd};
 use crate::http::error::not_found;
 use crate::http::headers::revalidated_response;
 use crate::http::state::HttpServer;
@@ -146,14 +146,13 @@ async fn from_source(
     head: &Parts,
 ) -> Result<Response<Body>, Miss> {
     let may_push = || server.rights(&head.headers, cache.name.as_str()).push;
-    // `own` tells whether the paths in this machine's own Nix store are served to this client or hidden from it.
-    let own = match own_path_policy(head) {
-        // They are hidden from a client that may push, because `nix copy --to` skips a path whose narinfo it gets.
-        OwnNixStoreUse::Served if may_push() => OwnNixStoreUse::Hidden,
-        own => own,
+    let location = match client_location(head) {
+        // A client that may push counts as local, because `nix copy --to` skips a path whose narinfo it gets.
+        ClientLocation::Remote if may_push() => ClientLocation::Local,
+        location => location,
     };
     let resolver = &server.services.resolver;
-    let path = resolver.resolve_path(cache, *hash, own).await?;
+    let path = resolver.resolve_path(cache, *hash, location).await?;
     if let Some(cluster) = server.services.cluster.get() {
         // The read delays the path's expiry, although this node does not store it.
         cluster.parts.retention.record_read(cache, *hash);
@@ -165,7 +164,7 @@ async fn from_source(
     } else {
         None
     };
-    resolver.on_narinfo_served(cache, &path, own_path_policy(head));
+    resolver.on_narinfo_served(cache, &path, client_location(head));
     // The node decodes the NAR to verify it, so a Nix on this machine need not do so again.
     let wants_zstd =
         supports_zstd(&head.headers) && !nix.as_ref().is_some_and(NixRequest::is_local);
@@ -174,7 +173,7 @@ async fn from_source(
         Some(file)
             if wants_zstd
                 && resolver
-                    .sides(cache, &path, OwnNixStoreUse::Served)
+                    .sides(cache, &path, ClientLocation::Remote)
                     .await
                     .is_none() =>
         {

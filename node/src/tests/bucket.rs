@@ -29,7 +29,7 @@ use crate::caches::announced_nar::AnnouncedNar;
 use crate::cluster::paths::retention::pins::{PinError, members_needing_pin};
 use crate::fetch::download::error::DownloadError;
 use crate::fetch::download::spec::DownloadPurpose;
-use crate::fetch::resolve::OwnNixStoreUse;
+use crate::fetch::resolve::ClientLocation;
 use crate::fetch::source::RemotePath;
 use crate::metrics::Origin;
 use crate::service::cluster::Cluster;
@@ -338,7 +338,7 @@ async fn find(member: &TestMember, path: StorePathHash) -> Option<RemotePath> {
     let resolver = &member.services.resolver;
     let cache = member.cache("main");
     resolver
-        .resolve_path(&cache, path, OwnNixStoreUse::Hidden)
+        .resolve_path(&cache, path, ClientLocation::Local)
         .await
         .ok()
 }

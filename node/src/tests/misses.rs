@@ -4,7 +4,7 @@ use attic_store::StorePathHash;
 use serde_json::json;
 
 use crate::api::diagnosis::MissReason;
-use crate::fetch::resolve::{Miss, OwnNixStoreUse};
+use crate::fetch::resolve::{ClientLocation, Miss};
 use crate::tests::member::TestMember;
 use crate::tests::world::{noise, numbered_hash, until};
 
@@ -14,7 +14,7 @@ const NO_COPIES: [(&str, &str); 2] = [("mesh.replicas", "1"), ("mesh.copies", "o
 async fn miss(member: &TestMember, hash: StorePathHash) -> Option<Miss> {
     let cache = member.cache("main");
     let resolver = &member.services.resolver;
-    let lookup = resolver.resolve_path(&cache, hash, OwnNixStoreUse::Hidden);
+    let lookup = resolver.resolve_path(&cache, hash, ClientLocation::Local);
     lookup.await.err()
 }
 

@@ -19,7 +19,7 @@ use crate::fetch::download::spec::{DownloadKey, DownloadPurpose, DownloadSpec, N
 use crate::fetch::resolve::delivery::{PrefetchHandle, RemoteNarReader};
 use crate::fetch::resolve::hold::{NAR_HOLD_MAX, RETRY_EVERY, until_out_of_reach};
 use crate::fetch::resolve::{
-    ClusterSources, EarlyDownload, Miss, NarQuery, OwnNixStoreUse, PathResolver, RemotePath,
+    ClientLocation, ClusterSources, EarlyDownload, Miss, NarQuery, PathResolver, RemotePath,
     log_unavailable,
 };
 use crate::fetch::source::PathSource;
@@ -44,7 +44,7 @@ type SearchResult<T> = Result<ResolvedNar<T>, Miss>;
 pub(crate) struct NarSearch<'a, F> {
     resolver: &'a PathResolver,
     query: &'a NarQuery,
-    own: OwnNixStoreUse,
+    location: ClientLocation,
     choose_range: F,
     wait_until: Instant,
     /// Bounds the wait for sources that respond but never deliver the NAR.
@@ -63,13 +63,13 @@ where
     pub(crate) fn new(
         resolver: &'a PathResolver,
         query: &'a NarQuery,
-        own: OwnNixStoreUse,
+        location: ClientLocation,
         choose_range: F,
     ) -> Self {
         Self {
             resolver,
             query,
-            own,
+            location,
             choose_range,
             wait_until: Instant::now() + NAR_HOLD_MAX,
             outage_began_at: None,
@@ -120,10 +120,12 @@ where
                 && cluster.is_store_faster(id, &query.path?, &query.nar);
             is_faster.then_some(Duration::ZERO)
         };
-        let sources = resolver.sources(&query.cache, self.own, stores_lead).await;
+        let sources = resolver
+            .sources(&query.cache, self.location, stores_lead)
+            .await;
         let lookups = sources.iter().map(|ranked| ranked.source.find_nar(query));
         let last_resorts = [
-            find_without_holder(resolver, query, self.own).boxed(),
+            find_without_holder(resolver, query, self.location).boxed(),
             find_unannounced(resolver, query).boxed(),
         ];
         for lookup in lookups.chain(last_resorts).collect::<Vec<_>>() {
@@ -195,7 +197,7 @@ where
         };
         let downloads = &resolver.downloads;
         let reader = if query.encoding == NarEncoding::Plain
-            && let Some(sides) = resolver.sides(&query.cache, &path, self.own).await
+            && let Some(sides) = resolver.sides(&query.cache, &path, self.location).await
         {
             let race = DownloadRace::start(downloads, sides, DownloadPurpose::Client);
             self.start_reading_race(&path, race, range).await?
@@ -307,9 +309,9 @@ where
 async fn find_without_holder(
     resolver: &PathResolver,
     query: &NarQuery,
-    own: OwnNixStoreUse,
+    location: ClientLocation,
 ) -> Result<RemotePath, Miss> {
-    if own == OwnNixStoreUse::Served || query.encoding == NarEncoding::Frames {
+    if location == ClientLocation::Remote || query.encoding == NarEncoding::Frames {
         return Err(Miss::UNKNOWN);
     }
     let cluster = resolver.cluster.get().ok_or(Miss::UNKNOWN)?;

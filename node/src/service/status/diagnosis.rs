@@ -17,7 +17,7 @@ use crate::auth::Caller;
 use crate::auto_push::queue::kept_local;
 use crate::caches::Cache;
 use crate::cluster::network::nix_store_query::{NixStoreQuery, NixStoreReply};
-use crate::fetch::resolve::{Miss, OwnNixStoreUse};
+use crate::fetch::resolve::{ClientLocation, Miss};
 use crate::fetch::source::race::sides::RaceSides;
 use crate::metrics::Origin;
 use crate::service::Services;
@@ -35,7 +35,7 @@ pub(crate) async fn diagnose(
     caller: &Caller,
     cache: Arc<Cache>,
     hash: StorePathHash,
-    own: OwnNixStoreUse,
+    location: ClientLocation,
 ) -> Result<PathDiagnosis, Failure> {
     let local = Arc::clone(&services.local);
     let here = Arc::clone(&cache);
@@ -62,7 +62,7 @@ pub(crate) async fn diagnose(
             };
             Ok((served, Origin::Local))
         }
-        None => find_at_source(services, &cache, hash, own).await,
+        None => find_at_source(services, &cache, hash, location).await,
     };
     let miss = found.as_ref().err().map(|miss| miss.reason());
     let (mut served, origin) = found.ok().unzip();
@@ -262,10 +262,13 @@ async fn find_at_source(
     services: &Services,
     cache: &Arc<Cache>,
     hash: StorePathHash,
-    own: OwnNixStoreUse,
+    location: ClientLocation,
 ) -> Result<(ServedPath, Origin), Miss> {
-    let path = services.resolver.resolve_path(cache, hash, own).await?;
-    let sides = services.resolver.sides(cache, &path, own).await;
+    let path = services
+        .resolver
+        .resolve_path(cache, hash, location)
+        .await?;
+    let sides = services.resolver.sides(cache, &path, location).await;
     let config = &services.local.config;
     let public_keys = &config.nix_store.public_keys;
     let is_public = |signature: &Signature| {
