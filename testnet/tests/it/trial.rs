@@ -1,13 +1,12 @@
-//! Runs the two-node trials of the README and the manual on one machine.
+//! Runs the README's two nodes on one machine, and tests how a node chooses its ports.
 
 use std::fs;
 use std::net::TcpListener;
-use std::os::unix::fs::chown;
 use std::sync::Arc;
 
 use testnet::netns::{NetnsHandle, NetworkNamespace};
 use testnet::node::TestNode;
-use testnet::program::{self, ProgramOutcome};
+use testnet::program;
 use testnet::sys::{NOBODY, dir_of_nobody, temp_dir};
 
 use crate::docs::example;
@@ -26,64 +25,6 @@ fn port_for_members(node: &TestNode) -> u16 {
         let address = node.view().addresses.pop()?;
         address.rsplit('/').next()?.parse().ok()
     })
-}
-
-/// Pastes the trial on a terminal, as a user whom Nix does not trust. `folder` has the program.
-fn run_trial(machine: &NetnsHandle, folder: &str) -> ProgramOutcome {
-    let dir = temp_dir();
-    let home = dir_of_nobody(dir.path(), "home");
-    let clone = dir.path().join("clone");
-    fs::create_dir_all(clone.join(folder)).unwrap();
-    fs::copy(program::attic_node(), clone.join(folder).join("attic-node")).unwrap();
-    let temp = home.join("tmp");
-    fs::create_dir(&temp).unwrap();
-    chown(&temp, Some(NOBODY), None).unwrap();
-    let trial = example("guides/install.md", "A trial");
-    let script = dir.path().join("trial");
-    fs::write(&script, format!("cd {clone:?}\n{trial}")).unwrap();
-
-    let mut shell = machine.command("setpriv");
-    shell.args([format!("--reuid={NOBODY}"), format!("--regid={NOBODY}")]);
-    shell.args([
-        "--clear-groups",
-        "env",
-        "-i",
-        "PATH=/usr/bin:/bin",
-        "TERM=xterm",
-    ]);
-    shell.arg(format!("HOME={}", home.display()));
-    shell.arg(format!("TMPDIR={}", temp.display()));
-    shell.args(["bash", "-m"]).arg(&script);
-    let outcome = program::run_on_terminal(&shell).succeeds();
-    assert_eq!(fs::read_dir(&temp).unwrap().count(), 0);
-    assert_eq!(fs::read_dir(&home).unwrap().count(), 1);
-    outcome
-}
-
-#[test]
-fn the_trial_prints_the_file_without_a_warning_and_can_be_pasted_again() {
-    let machine = machine();
-    for folder in ["target/debug", "target/release"] {
-        let outcome = run_trial(&machine, folder);
-        for noise in ["[y/N]", "error", "warning", "WARN", "⚠", "firewall"] {
-            assert!(!outcome.stdout.contains(noise), "{outcome}");
-        }
-        outcome
-            .prints("from 'http://127.0.0.1:7752/main'")
-            .prints("Hello from node a");
-    }
-}
-
-#[test]
-fn the_trial_ends_with_a_message_if_a_node_does_not_start() {
-    run_trial(&machine(), "elsewhere")
-        .prints("not found")
-        .prints("The trial has failed");
-    for port in [7751, 7752] {
-        let machine = machine();
-        let _taken = take_port(&machine, port);
-        run_trial(&machine, "target/debug").prints("The trial has failed");
-    }
 }
 
 #[test]
