@@ -1,4 +1,4 @@
-//! Frames: the storage and wire format of a *chunk*, which is a part of a NAR of about 128 KiB.
+//! Encodes and decodes frames, the format in which chunks are stored and sent.
 //!
 //! A frame is exactly one zstd frame that decodes to exactly one chunk. Each carries its own length and no dictionary,
 //! so frames laid end to end are a valid `.nar.zst`: a node serves a NAR by concatenating what it stores.

@@ -1,8 +1,6 @@
-//! The store's index, kept in the sled database. The source of truth is the *packs*, append-only files of chunks,
-//! *manifests* (the chunk list of a NAR) and metadata *rows*. The index is rebuilt from them after any loss.
+//! The store's index, kept in the sled database and rebuilt from the packs after any loss.
 //!
-//! It has each manifest's location and the current rows: paths, *blobs* (small objects such as build logs), *pins*
-//! (named roots, with one *generation* for each path that the name was set to) and the file names of uploads.
+//! It has each manifest's location and the current rows: paths, blobs, pins and the file names of uploads.
 //!
 //! Only this module uses sled. Every row carries its sequence number (`seq`) and every removal leaves a numbered
 //! tombstone, so applying rows is idempotent and order-independent. A crash loses only sled's latest writes, and a pack
@@ -61,7 +59,7 @@ pub struct NarRow {
     pub imported_at: u64,
     /// Whether a path was published with it since.
     pub published: bool,
-    /// The sequence number of the import. The fields after it locate the manifest's *record*, its entry in a pack.
+    /// The sequence number of the import. The fields after it locate the manifest's record.
     pub(crate) seq: u64,
     pub(crate) pack: PackId,
     pub(crate) offset: u32,
@@ -138,14 +136,13 @@ pub(crate) struct StoreIndex {
     bad_copies: Tree,
     /// Locked while a row of `nars` is read and replaced.
     replacing_nar: Mutex<()>,
-    /// Whether the *seal*, a checksum of the files that is written at a clean close, was present and still matched.
+    /// Whether the seal of a clean close was present and still matched the files.
     pub(crate) was_sealed: bool,
     reserve: IndexDiskReserve,
     /// Writes a checksum of the files when dropped. It must be declared after the database, which is then closed first.
     _seal: IndexSealGuard,
-    /// The *summary* of each cache: its running totals and the referrers of its paths, kept in memory.
     summaries: CacheSummaryTable,
-    /// The newest paths of each *family* (the versions of one package). Transfers may send differences from them.
+    /// The newest paths of each family, as candidate bases for deltas.
     families: Mutex<FamilyTable>,
 }
 
@@ -798,7 +795,7 @@ impl StoreIndex {
         Ok(())
     }
 
-    /// Marks a finished pack all of whose rows are applied, with the range of their sequence numbers.
+    /// Marks a sealed pack as *applied*: the index has all its rows, whose sequence numbers are in this range.
     pub(crate) fn mark_applied(&self, pack: PackId, range: SeqRange) -> Result<()> {
         self.packs.insert(pack.as_bytes(), encode(&range))?;
         Ok(())

@@ -1,15 +1,14 @@
-//! Leases protect data from garbage collection before anything refers to it. NARs are stored as shared *chunks* in
-//! *pack* files, and collection frees a pack by copying its live chunks elsewhere and deleting it.
+//! Leases protect data from garbage collection before anything refers to it.
 //!
 //! A chunk that an upload found or just wrote belongs to no path yet. The upload's [`Lease`] *retains* it: its pack may
 //! be rewritten, but the chunk is copied along. A lease also retains each NAR that is imported under it.
 //!
-//! Collection and uploads share one table and lock. An upload retains a chunk *and then* uses it; collection *condemns*
-//! a pack (marks it for deletion) *and then* reads the referenced and retained chunks. So one always sees the other: a
+//! Collection and uploads share one table and lock. An upload retains a chunk and then uses it; collection condemns a
+//! pack (marks it for deletion) and then reads the referenced and retained chunks. So one always sees the other: a
 //! chunk retained first is copied out of the condemned pack, and any other chunk in a condemned pack counts as absent,
 //! so the upload resends it.
 //!
-//! Readers use locations rather than chunk ids, so they *pin* whole packs, which prevents condemning them. Uploads also
+//! Readers use locations rather than chunk ids, so they pin whole packs, which prevents condemning them. Uploads also
 //! pin packs once too many chunks are retained ([`LEASED_CHUNKS_MAX`]).
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};

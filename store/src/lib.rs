@@ -4,13 +4,20 @@
 //! The *backends* (feature `backends`) store data on disk and access object stores (`bucket`). [`atomic_file`] needs no
 //! feature, as every crate writes files with it.
 //!
-//! Five words to know:
+//! Words to know:
 //!
+//! - a **NAR** is the contents of a store path in Nix's archive format ([`nar`]);
 //! - a **chunk** is a part of a NAR, cut by content ([`chunker`]) and named by its BLAKE3 ([`ChunkId`]);
 //! - a **frame** is a chunk compressed by itself ([`mod@frame`]); frames end to end are a `.nar.zst`;
 //! - a **manifest** lists the chunks of one NAR ([`manifest`]);
-//! - a **record** is a frame, a manifest or a change of metadata with a self-describing header ([`record`]);
-//! - a **pack** is a file of records. Packs are the source of truth; everything else is rebuilt from them.
+//! - a **row** is a numbered change of metadata. One such change **publishes** a path: it makes it visible in a cache;
+//! - a **pack** is an append-only file of frames, manifests and rows, each in a self-describing [`record`]. It is
+//!   **sealed** with a footer when it is finished, and never changes again.
+//!
+//! Packs are the source of truth. The **index**, a database of the metadata, and the **locator**, a table of chunk
+//! positions, are rebuilt from them. Garbage collection frees a pack by copying its live records to another, and spares
+//! the data that an upload or download has under a **lease**. Near the store's size cap, it also **evicts** the least
+//! recently used paths.
 //!
 //! This example works with every later version. All other items of the crate are internal, and may change.
 //!

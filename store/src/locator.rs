@@ -1,4 +1,4 @@
-//! The chunk location table: `ChunkId → (pack, offset, lengths)`. A *pack* is a file with many chunks of NARs.
+//! The chunk location table: `ChunkId → (pack, offset, lengths)`.
 //!
 //! With 10⁷ chunks or more, a general database is too costly, and little of one is needed: ids are uniform, and entries
 //! are immutable, deleted a pack at a time and recoverable from packs. So this is a small log-structured merge tree:

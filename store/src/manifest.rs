@@ -1,4 +1,4 @@
-//! Manifests: which *chunks* a NAR is made of. Each chunk is stored by its hash, compressed into one zstd *frame*.
+//! Encodes and decodes manifests.
 //!
 //! A manifest lists every chunk in NAR order, with its length and its frame's length and checksum. This fixes the
 //! served bytes: the `.nar.zst` is the concatenation of exactly these frames, so its size and hash are known up front.

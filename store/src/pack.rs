@@ -1,9 +1,8 @@
-//! Pack files: the on-disk source of truth, from which the store's indexes are derived.
+//! Reads and writes the pack files on disk.
 //!
-//! A pack is written front to back by one writer and never changed: a 32-byte head, *records* ([`crate::record`]), and,
-//! once it is *sealed*, a footer record listing them and a 32-byte tail that finds the footer. A record is a header and
-//! a body: a compressed chunk of a NAR (a *frame*), a NAR's chunk list, or a metadata *row*. Headers are tagged with
-//! the pack's random *salt*, so that uploaded bytes cannot pass as one when a pack without a footer is walked.
+//! A pack is written front to back by one writer and never changed: a 32-byte head, [records](crate::record), and, once
+//! it is sealed, a footer record listing them and a 32-byte tail that finds the footer. Headers are tagged with the
+//! pack's random salt, so that uploaded bytes cannot pass as one when a pack without a footer is walked.
 //!
 //! **Shape**: head = magic `ANPACK1\n`, pack id (16 bytes), salt (8). Tail = offset of the footer record (8 bytes,
 //! little endian), salt (8), XXH3 of those 16 bytes, magic `ANPACKE\n`. Footer body: 48 bytes a record = key (32),

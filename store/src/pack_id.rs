@@ -1,4 +1,4 @@
-//! The identifier of a pack, a file or bucket object that contains many chunks.
+//! The identifier of a pack, on disk or in a bucket.
 
 use std::fmt;
 use std::str::FromStr;

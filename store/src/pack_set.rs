@@ -1,7 +1,7 @@
-//! Tracks a store's *packs*, the append-only files of its chunks and metadata rows, with their writers and handles.
+//! Tracks a store's packs, with their writers and handles.
 //!
-//! A pack is *open* while it has a writer, which is *idle* when nobody has checked it out. A full pack is *sealed* and
-//! never changes again. The chunks and row numbers of open packs are tracked here for garbage collection.
+//! A pack is *open* while it has a writer, which is *idle* when nobody has checked it out. The chunks and row numbers
+//! of open packs are tracked here for garbage collection.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs;

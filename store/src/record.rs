@@ -1,8 +1,7 @@
-//! The records of *packs*, the append-only files in which the store keeps everything: compressed chunks of NARs
-//! (*frames*), each NAR's list of chunks (its *manifest*), and changes of metadata (*rows*).
+//! Encodes and decodes the records of packs.
 //!
-//! A record is a 64-byte header and a body. A finished (*sealed*) pack ends in a footer that lists its records. Every
-//! record describes itself, so a pack without a footer is read by walking it.
+//! A record is a 64-byte header and a body. Every record describes itself, so a pack without a footer is read by
+//! walking it.
 //!
 //! **Shape** of the header (little endian):
 //!

@@ -1,8 +1,8 @@
-//! Remembers the newest paths of each [family](crate::StorePath::family) (the versions of one package), in at most 20
-//! MiB of memory. They are candidate bases for *deltas*, which transfer a NAR as its difference from an older one.
+//! Remembers the newest paths of each [family](crate::StorePath::family) as candidate bases for deltas, in at most 20
+//! MiB of memory.
 //!
-//! The store's index (its database of paths) starts to fill this table, in batches, when it is first queried, and then
-//! reports every change to it. Entries are hints: one may name a path that is gone, and old ones are dropped for newer.
+//! The index starts to fill this table, in batches, when it is first queried, and then reports every change to it.
+//! Entries are hints: one may name a path that is gone, and old ones are dropped for newer.
 
 use std::collections::HashMap;
 

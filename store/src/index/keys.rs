@@ -8,7 +8,6 @@ use crate::pack_id::PackId;
 use crate::record::PathRow;
 use crate::store_path::{StorePath, StorePathHash};
 
-/// The prefix of a cache's keys.
 pub(super) fn cache(cache: &CacheName) -> Vec<u8> {
     named(cache, "")
 }
@@ -42,7 +41,7 @@ pub(super) fn named(cache: &CacheName, name: &str) -> Vec<u8> {
     [cache.as_str().as_bytes(), &[0], name.as_bytes()].concat()
 }
 
-/// The key of one generation of a pin. A *pin* is a named root, with a *generation* for each path that it was set to.
+/// The key of one generation of a pin.
 pub(super) fn pin(cache: &CacheName, name: &str, path: &StorePath) -> Vec<u8> {
     [&named(cache, name)[..], &[0], path.hash().as_bytes()].concat()
 }

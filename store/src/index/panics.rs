@@ -1,4 +1,4 @@
-//! Turns the panics of sled, the index's database, on damaged files into errors.
+//! Turns sled's panics on damaged files into errors.
 
 use std::any::Any;
 use std::cell::Cell;

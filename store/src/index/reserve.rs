@@ -1,4 +1,4 @@
-//! Preallocates disk space for the *log*, the file in which sled, the database of the store's index, keeps its data.
+//! Preallocates disk space for sled's log, the file in which it keeps the index.
 //!
 //! Once sled hits a full disk, it refuses all writes until reopened. Space is therefore preallocated past the end of
 //! the log, and writers check it first. If another program fills the disk, writes are refused but the index stays

@@ -1,8 +1,8 @@
 //! The in-memory *summary* of each binary cache: its totals and its paths' referrers, so that no request scans a cache.
 //!
-//! The store's *index*, its database of paths, builds a summary by *counting* the paths in batches, in hash order, and
-//! then reports every change to it. At a clean close, large summaries are saved in the file `summaries` with the
-//! index's [seal](super::seal), the checksum of its files. They are loaded only for an index with the same seal.
+//! The index builds a summary by counting the paths in batches, in hash order, and then reports every change to it. At
+//! a clean close, large summaries are saved in the file `summaries` with the index's [seal](super::seal). They are
+//! loaded only for an index with the same seal.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

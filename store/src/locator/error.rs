@@ -1,5 +1,4 @@
-//! Errors of the table that maps chunks to their locations in the store's pack files. The table is derived from the
-//! packs, and stored in sorted files called *runs*.
+//! Errors of the locator.
 
 use std::io;
 use std::path::PathBuf;

@@ -1,5 +1,4 @@
-//! A blocked Bloom filter over the ids of *chunks*, the parts in which NARs are stored. Each file of the table that
-//! locates chunks on disk has one, so that a lookup can skip the files that do not list its chunk.
+//! A blocked Bloom filter over chunk ids. Each run has one, so that a lookup can skip the runs without its chunk.
 //!
 //! An id is the output of a cryptographic hash, so its own bits serve as the filter's hashes: bytes 8 to 15 choose a
 //! block of one cache line, bytes 16 to 23 the bits in it. About one id in a hundred that was never inserted passes.

@@ -1,4 +1,4 @@
-//! The position of a stored chunk (a part of a NAR) within a pack, which is a file of many chunks.
+//! The position of a chunk within a pack.
 
 use crate::pack_id::PackId;
 

@@ -1,8 +1,7 @@
-//! Plans and performs merges of *runs*, the sorted files of the chunk location table, so that they stay few.
+//! Plans and performs merges of runs, so that they stay few.
 //!
-//! An entry locates a chunk in a *pack* file, and is *dead* once that pack is deleted. It names the pack by its number
-//! in the run's `tail` (its metadata). Each flush from memory adds a run, and a run's *span* is the range of flushes in
-//! it. Only neighbours are merged, so that a copy in a later run is always the younger one.
+//! Only neighbours are merged, so that a copy in a later run is always the younger one. Entries of deleted packs are
+//! dead, and are left out.
 
 use std::collections::HashMap;
 use std::io;

@@ -1,5 +1,4 @@
-//! Encodes and searches the pages of a *run*, a sorted file of the table that tells where each chunk of a NAR lies in
-//! the store's data files (*packs*). A page is the unit that a lookup reads and verifies.
+//! Encodes and searches the pages of a run. A page is the unit that a lookup reads and verifies.
 //!
 //! **Shape**: 4096 bytes, little endian: 85 entries, their XXH3 (8 bytes), and 8 zero bytes. The hash uses the run's
 //! [seed](super::run::FlushSpan::seed), so a page of another run fails it. An entry is a chunk id (32 bytes), then the
@@ -12,7 +11,7 @@ use twox_hash::XxHash3_64;
 use crate::fields::{array_at, u32_at};
 use crate::hash::ChunkId;
 
-/// One copy of a chunk. `pack` is the number of its file in the run's list, and `frame_len` its compressed length.
+/// One copy of a chunk. `pack` is the number of its pack in the run's list.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct PageEntry {
     pub(super) id: ChunkId,

@@ -6,7 +6,7 @@ use crate::hash::ChunkId;
 use crate::locator::{ChunkLocation, ChunkLocator, LocatorError};
 use crate::pack_id::PackId;
 
-/// The id of a pack file, then the chunk's offset in it, and its uncompressed and compressed length.
+/// The id of a pack, then the chunk's offset in it, and its uncompressed and compressed length.
 type RawChunkLocation = ([u8; 16], [u32; 3]);
 
 /// A locator table for benchmarks only.

@@ -1,8 +1,7 @@
-//! Reads *runs*: the immutable files, sorted by chunk id, of the table that locates chunks in the store's *pack* files.
+//! Reads runs, the locator's immutable files.
 //!
 //! A run has either all of a pack's entries or none. Losing the file therefore just leaves its packs unindexed, and
-//! needs no separate detection. A lookup asks the run's Bloom filter, and then the *fence* for the page to read. A
-//! *flush* writes the table's recent entries from memory to a new run, and runs are merged later.
+//! needs no separate detection. A lookup asks the run's Bloom filter, and then the fence for the page to read.
 //!
 //! **Shape**, little endian: [pages](super::page) | fence: the first 8 bytes of each page's first id, read as a
 //! big-endian number | filter: 64 bytes a block | packs: id (16), entries (4) | trailer (64):
@@ -45,7 +44,7 @@ pub(super) struct SortedRun {
     damaged: AtomicBool,
 }
 
-/// The *tail* of a run: the part after its pages, which stays in memory.
+/// The part of a run after its pages, which stays in memory.
 #[derive(Debug)]
 pub(super) struct RunTail {
     pub(super) entries: u64,

@@ -1,6 +1,4 @@
-//! Writes a *run*, a sorted file of the table that locates chunks in pack files. A run is checksummed pages of entries,
-//! a *tail* and a fixed-size trailer. Only the tail grows in memory: it has the *fence* (the first 8 bytes of each
-//! page's first id), a Bloom filter and the list of packs.
+//! Writes a run page by page. Only its tail grows in memory: the fence, the Bloom filter and the list of packs.
 
 use std::hash::Hasher;
 use std::io::{self, BufWriter, Write};
@@ -23,8 +21,8 @@ pub(super) struct RunWriter {
 }
 
 impl RunWriter {
-    /// Starts a run of these packs. Each write of the table's in-memory entries to disk has a number, and `span` is the
-    /// range of those in this run. It names the file and seeds its checksums. `entries_max` sizes the Bloom filter.
+    /// Starts a run of these packs. `span` names the file and seeds its checksums. `entries_max` sizes the Bloom
+    /// filter.
     pub(super) fn create(
         dir: &Path,
         span: FlushSpan,

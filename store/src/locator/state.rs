@@ -1,7 +1,7 @@
-//! The in-memory state of the table that locates chunks in *pack* files. It does no I/O, and is kept under one lock.
+//! The in-memory state of the locator. It does no I/O, and is kept under one lock.
 //!
-//! A pack's entries start in `filling`, and move to `complete` when all are inserted. A *flush* then freezes them and
-//! writes them to a *run*, a sorted file on disk whose `tail` lists its packs. A chunk may have several copies.
+//! A pack's entries start in `filling`, and move to `complete` when all are inserted. A flush then freezes them and
+//! writes them to a run. A chunk may have several copies.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::mem::take;

@@ -1,5 +1,4 @@
-//! Lists the records of a *pack*, an append-only data file of the store. A *sealed* pack ends in a footer that lists
-//! its records, and a fixed-size *tail* that points to the footer. Other packs are walked from header to header.
+//! Lists the records of a pack: from its footer if it is sealed, else by walking from header to header.
 
 use std::fs::OpenOptions;
 use std::io;
@@ -126,7 +125,7 @@ fn walk(pack: &PackFile) -> Result<PackRecordList> {
 /// The first record at or after `at` whose header is undamaged and which the file contains completely.
 ///
 /// The record normally starts at `at`. A damaged header hides its record's length, so the next one is searched for. A
-/// header has a tag keyed with the pack's secret *salt*, which keeps uploaded bytes in a body from passing as one.
+/// header has a tag keyed with the pack's secret salt, which keeps uploaded bytes in a body from passing as one.
 fn next_record(pack: &PackFile, at: u64, file_len: u64) -> Result<Option<FooterEntry>> {
     if let Some(entry) = header_at(pack, at, file_len)? {
         return Ok(Some(entry));

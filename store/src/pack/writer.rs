@@ -1,5 +1,4 @@
-//! Appends records to a *pack*, a data file of the store with a single writer, and *seals* it with a footer that lists
-//! them. The pack's random *salt* keys the checksums of the record headers, so that uploads cannot forge one.
+//! Appends records to a pack, and seals it.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, IoSlice};
