@@ -2,11 +2,10 @@
 //!
 //! [`Bucket`] is the subset of S3 that durable storage needs: write-once objects, range reads, listing and deletion. It
 //! uses no conditional writes, multipart uploads or versions. [`s3`] talks to a real server, and `memory` is a test
-//! double with fault injection. Both must pass `conformance`. [`check`] tests a server before its bucket is
-//! garbage-collected. [`pack`] bundles the chunks of NARs into objects, and [`BucketIndex`] finds them there.
+//! double with fault injection. Both must pass `conformance`.
 //!
-//! Objects are *written once*: keys are never reused, so an upload whose response was lost is not
-//! retried, and a delayed upload overwrites nothing.
+//! Objects are written once: keys are never reused, so an upload whose response was lost is not retried, and a delayed
+//! upload overwrites nothing.
 
 use std::fmt;
 use std::future::Future;

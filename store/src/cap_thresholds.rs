@@ -1,8 +1,7 @@
-//! The fill levels of a store's size cap (its limit on disk) at which a node changes its behaviour.
+//! The fill levels of a store's size cap at which a node changes its behaviour.
 //!
-//! *Collection* frees garbage by copying the live records out of *packs*, the store's data files, so it needs free
-//! space itself. *Eviction* also removes least recently used paths. A member of a cluster may not evict a path that it
-//! has *promised* to keep, until a *handover* has passed that promise to another member.
+//! Collection copies the live records out of packs, so it needs free space itself. A member may not evict a path that
+//! it has promised to keep until it has handed that promise over.
 
 /// A fill level, in percent of the size cap. Eviction itself begins just below the cap: see `EvictionThresholds`.
 #[derive(Clone, Copy, Debug)]

@@ -1,8 +1,8 @@
-//! Cuts a NAR (Nix's archive format) into chunks by content, so that similar NARs share most of their chunks.
+//! Cuts a NAR into chunks by content, so that similar NARs share most of their chunks.
 //!
-//! [`Chunker`] is FastCDC (Xia et al., 2020, normalisation level 1) over the uncompressed NAR. Each NAR's *manifest*,
-//! its list of chunks, records the version of the [`ChunkerParams`], so NARs cut with older ones stay readable. The
-//! crate documentation has the measurement that chose the parameters.
+//! [`Chunker`] is FastCDC (Xia et al., 2020, normalisation level 1) over the uncompressed NAR. Each manifest records
+//! the version of the [`ChunkerParams`], so NARs cut with older ones stay readable. The crate documentation has the
+//! measurement that chose the parameters.
 
 use fastcdc::v2020::FastCDC;
 use serde::{Deserialize, Serialize};

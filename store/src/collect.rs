@@ -1,12 +1,10 @@
 //! Local garbage collection: deletes unreferenced data and enforces the size cap.
 //!
-//! Store paths refer to NARs, a NAR's *manifest* lists its chunks, and all are records in append-only *pack* files. An
-//! upload or download protects what it uses with a *lease*. A *pin* protects a path's closure. A NAR that no path has
-//! used yet is spared for the *upload grace period*, as its narinfo may still arrive. The steps are:
+//! A NAR that no path has used yet is spared for a grace period, as its narinfo may still arrive. The steps are:
 //!
 //! 1. **Evict** (only near the size cap) the least recently used paths, referrers before their references. Pinned
 //!    closures and guarded paths ([`Store::set_eviction_guard`]) are exempt, and existing garbage counts as freed.
-//! 2. **Drop** unreferenced NARs: at once if a path was *published* (added) with them, else after the grace period.
+//! 2. **Drop** unreferenced NARs: at once if a path was published with them, else after the grace period.
 //! 3. **Condemn** (close to new leases) the packs with enough dead bytes, unless a lease needs the whole pack. *Then*
 //!    re-read the live and leased data, so concurrent lookups and publishes are not missed ([`crate::lease`]).
 //! 4. **Rewrite**: copy live records into a new pack, make it durable, delete the old pack.
@@ -256,7 +254,7 @@ impl StoreInner {
         Ok(())
     }
 
-    /// Seals (finishes) the packs that no writer uses, as only sealed packs are rewritten. A full disk skips that.
+    /// Seals the packs that no writer uses, as only sealed packs are rewritten. A full disk skips that.
     fn seal_for_collection(&self) -> Result<()> {
         match self.seal_idle() {
             Err(StoreError::NoSpace { what, .. }) => {
@@ -529,7 +527,7 @@ impl StoreInner {
         Ok(UnreferencedNarScan { unreferenced, rows })
     }
 
-    /// Every chunk that a lease, a NAR or a blob (such as a log) needs, and all manifests. Skips the NARs in `without`.
+    /// Every chunk that a lease, a NAR or a blob needs, and all manifests. Skips the NARs in `without`.
     pub(crate) fn live_chunks(&self, without: &BTreeSet<NarHash>) -> Result<LiveHashSet> {
         let mut live = LiveHashSet::default();
         // Read leases first. A lease that ends meanwhile leaves a NAR or blob, which is found below.
@@ -576,7 +574,7 @@ fn for_each_referenced(
 struct UnreferencedNarScan {
     /// Unleased NARs past their grace period that no path refers to.
     unreferenced: BTreeSet<NarHash>,
-    /// The metadata rows of the live paths, by their store-wide sequence numbers.
+    /// The sequence numbers of the live paths' rows.
     rows: LiveHashSet,
 }
 

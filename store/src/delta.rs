@@ -1,6 +1,7 @@
-//! Deltas: a part of a NAR, compressed with the matching region of an older version as zstd's prefix (dictionary).
+//! Encodes and decodes deltas.
 //!
-//! The older version is the *base*. A node that has it receives only the difference. Deltas are never stored.
+//! A *delta* is a part of a NAR, compressed with the matching region of an older version, its *base*, as zstd's prefix
+//! (dictionary). A node that has the base receives only the difference. Deltas are never stored.
 
 use std::ops::Range;
 

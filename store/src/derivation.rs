@@ -1,7 +1,7 @@
 //! Extracts outputs, inputs and attributes from the text of a Nix derivation (a `.drv` file), without a full parser.
 //!
 //! **Shape**: `Derive([outputs],[input derivations],[sources],system,builder,[arguments],[variables])`.
-//! With *structured attributes*, all variables are JSON in the variable `__json`, so several checks try both spellings.
+//! With structured attributes, all variables are JSON in the variable `__json`, so several checks try both spellings.
 
 use serde_json::Value;
 

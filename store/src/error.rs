@@ -1,7 +1,4 @@
 //! The errors of the on-disk store and of NAR imports, grouped by what the caller can do about them.
-//!
-//! A NAR is stored as *chunks*, each compressed into a zstd *frame*, and a *manifest* that lists them. All data is in
-//! *pack* files. The index of metadata and the *locator* table of chunk positions are derived from those.
 
 use std::io;
 use std::path::{Path, PathBuf};

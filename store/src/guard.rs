@@ -1,5 +1,5 @@
-//! The callbacks by which a node protects paths from *eviction*, their removal to keep the store below its size cap.
-//! The store asks them before it evicts, because only the node knows whether its cluster still needs this copy.
+//! The callbacks by which a node protects paths from eviction. The store asks them before it evicts, because only the
+//! node knows whether its cluster still needs this copy.
 
 use crate::cache_name::CacheName;
 use crate::store_path::StorePathHash;

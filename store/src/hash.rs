@@ -1,7 +1,7 @@
 //! Hashes as types that cannot be mistaken for one another.
 //!
 //! [`NarHash`] covers the uncompressed NAR and [`FileHash`] the transferred file (compressed or not); both are SHA-256
-//! in Nix's text forms. [`ChunkId`] is BLAKE3 over an uncompressed *chunk*, one of the parts that NARs are stored in.
+//! in Nix's text forms. [`ChunkId`] is BLAKE3 over an uncompressed chunk.
 
 use std::fmt;
 use std::str::FromStr;
@@ -13,7 +13,6 @@ use crate::nixbase32;
 use crate::sha256::Sha256;
 use crate::text_form::{byte_accessors, debug_as_display, serde_as_text_or_bytes};
 
-/// Defines a SHA-256 newtype.
 macro_rules! sha256_newtype {
     ($(#[$doc:meta])* $name:ident) => {
         $(#[$doc])*

@@ -1,15 +1,14 @@
-//! Imports NARs into the store: cuts them into *chunks*, compresses each into a zstd *frame*, and appends the new
-//! frames to *pack* files, followed by the *manifest* that lists the NAR's chunks.
+//! Imports NARs into the store: appends the frames of new chunks to packs, followed by the manifest.
 //!
 //! An imported NAR can be read by its hash, but no cache shows it until a path is published with it. Until then, the
-//! caller's *lease* keeps garbage collection away from it. There are three ways in:
+//! caller's lease keeps garbage collection away from it. There are three ways in:
 //!
 //! - [`Store::import`] takes a NAR stream in one pass. A thread pool hashes, looks up and compresses the chunks.
 //! - [`Store::put_frames`] takes compressed chunks, and [`Store::assemble`] makes a NAR of stored chunks.
 //! - [`Store::import_verified`] takes a download that was hashed and parsed as it arrived.
 //!
 //! An import needs memory for the manifest and 16 chunks. A chunk may have several stored copies. A damaged one is
-//! *quarantined*, which hides it, so the read loops here find another copy when they look the chunk up again.
+//! quarantined, so the read loops here find another copy when they look the chunk up again.
 
 use std::collections::VecDeque;
 use std::io::Read;

@@ -1,7 +1,7 @@
-//! Decides which paths of a cache may be removed, and in which order. It does no I/O. *Eviction* removes the least
-//! recently used paths when the store nears its size cap. *Expiry* removes those unused for a retention period.
+//! Decides which paths of a cache may be removed, and in which order: by eviction near the size cap, or by expiry once
+//! they are unused for a retention period. It does no I/O.
 //!
-//! - A path is kept while it is in the closure of a *pin*, a root that a user has named.
+//! - A path is kept while it is in the closure of a pin.
 //! - Access times propagate from referrer to reference: a library is as recent as the most recent program that needs
 //!   it. Eviction therefore never removes the references of a remaining path. Neither does expiry ([`PathUseGraph`]),
 //!   unless configured to ([`ExpiryProtectionScope`]).

@@ -1,12 +1,12 @@
-//! Records which *members* (nodes of a cluster) first *pushed* a store path, that is, brought it into the cluster. If
-//! a member turns out to be untrustworthy, this tells which paths rest on its word alone.
+//! Records which members first pushed a store path into the cluster. If a member turns out to be untrustworthy, this
+//! tells which paths rest on its word alone.
 //!
 //! Stored paths carry this, as do the signed records in which members announce paths. A member that reports another's
 //! push is only a *witness*: it could have made the push up, so the claim depends on trust in it too.
 
 use serde::{Deserialize, Serialize};
 
-/// One member's first push of a path version (a store path with one particular NAR).
+/// One member's first push of a path version.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PathPushRecord {
     /// The member's id.
@@ -15,7 +15,7 @@ pub struct PathPushRecord {
     pub name: String,
     /// Whether the member was a temporary one, which joined for one CI job.
     pub is_job: bool,
-    /// The subject (the client's name) in the access token with which it was pushed. Empty without a token.
+    /// The subject of the access token with which it was pushed. Empty without a token.
     pub subject: String,
     /// The time of the push, in seconds since 1970.
     pub at: u64,

@@ -1,10 +1,10 @@
-//! Reads stored NARs, as `.nar.zst` or uncompressed. A NAR's *manifest* lists its chunks. Each chunk is a zstd *frame*
-//! in a record of a *pack* file, and may have several copies, which garbage collection moves between packs.
+//! Reads stored NARs, as `.nar.zst` or uncompressed. A chunk may have several copies, which garbage collection moves
+//! between packs.
 //!
 //! A [`NarReader`] locates every chunk of its NAR up front. Its [`NarBlockReader`]s yield blocks of about [`BLOCK_LEN`]
-//! bytes, with one read for each *run* of adjacent chunks. Every frame is checked against the manifest, so corrupt
-//! bytes are never served. Lookups skip a corrupt copy from then on. If there is no other copy, the block fails and the
-//! NAR is *hidden*: marked as damaged, and reported as missing until it is pushed again.
+//! bytes, with one read for each run of adjacent chunks. Every frame is checked against the manifest, so corrupt bytes
+//! are never served. Lookups skip a corrupt copy from then on. If there is no other copy, the block fails and the NAR
+//! is *hidden*: marked as damaged, and reported as missing until it is pushed again.
 //!
 //! Opening also checks that every required pack exists and is long enough. Bit rot is detected only when its block is
 //! read: the downloads in flight (or else the next one) are cut short, and later requests find the NAR missing.
@@ -30,7 +30,7 @@ use crate::store::located_nar::{LocatedNar, record_end};
 /// Target block size in bytes.
 pub const BLOCK_LEN: usize = 1 << 20;
 
-/// A NAR whose chunks have all been located. Its *lease* pins their packs, so that garbage collection spares them.
+/// A NAR whose chunks have all been located. Its lease pins their packs, so that garbage collection spares them.
 #[derive(Clone)]
 pub struct NarReader {
     store: Arc<StoreInner>,

@@ -257,7 +257,7 @@ impl FromIterator<PublicKey> for TrustedKeys {
     }
 }
 
-/// The message that a signature covers: of a store path, or of a *build trace*, which names a derivation's output.
+/// The message that a signature covers: of a store path, or of a [build trace](Self::for_build_trace).
 ///
 /// **Shape** for a path, `1;<full path>;sha256:<Nix base 32>;<NAR size>;<full references>`, references sorted
 /// and joined by commas.

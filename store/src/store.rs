@@ -1,10 +1,8 @@
-//! The on-disk store of a node's binary caches. A NAR is stored as deduplicated *chunks* and a *manifest* that lists
-//! them. Those, and the *rows* of metadata, are appended to *pack* files. The *index* of metadata and the *locator*
-//! table of chunk positions are derived from the packs. Under a *size cap*, least recently used paths are *evicted*.
+//! The on-disk store of a node's binary caches.
 //!
 //! All calls block; asynchronous callers run them on blocking threads. A [`Store`] is a cheap handle, safe to share.
-//! Chunks and manifests are made durable before the row that *publishes* their path (makes it visible in a cache). A
-//! crash at any point therefore leaves garbage for [`Store::collect`], never a path without its chunks.
+//! Chunks and manifests are made durable before the row that publishes their path. A crash at any point therefore
+//! leaves garbage for [`Store::collect`], never a path without its chunks.
 
 use std::fs::{self, File, TryLockError};
 use std::path::Path;
@@ -67,8 +65,8 @@ impl Store {
         let lock = lock_dir(dir)?;
         check_format(dir)?;
         let packs = PackDirectory::open(&dir.join("packs"), options.pack_len_target)?;
-        // Two kinds of space are set aside for a full disk: the index's preallocated *reserve*, and the *emergency
-        // space*, a file that is deleted when needed. Both count towards the cap, so a small cap shrinks them.
+        // Two kinds of space are set aside for a full disk: the index's reserve and the emergency space. Both count
+        // towards the cap, so a small cap shrinks them.
         let reserve = INDEX_RESERVE.min(options.size_cap.unwrap_or(u64::MAX) / 32);
         let emergency_space = EmergencySpaceFile::new(dir, reserve / 2);
         let index = emergency_space
@@ -122,8 +120,8 @@ impl Store {
         remove_dir(&dir.join("locator"))
     }
 
-    /// Seals (finishes) all idle packs and makes everything durable. The store stays usable. After an error, nothing
-    /// acknowledged is lost, and the next open recovers.
+    /// Seals all idle packs and makes everything durable. The store stays usable. After an error, nothing acknowledged
+    /// is lost, and the next open recovers.
     pub fn close(&self) -> Result<()> {
         self.inner.evicted.save(&self.inner.dir);
         self.inner.timeline.save();
@@ -138,7 +136,7 @@ impl Store {
         self.evicted_paths() + self.inner.losses.load(Ordering::Acquire)
     }
 
-    /// Starts a *lease*: the chunks that are found or written under it survive garbage collection until it is dropped.
+    /// Starts a lease: the chunks that are found or written under it survive garbage collection until it is dropped.
     pub fn lease(&self) -> Lease {
         self.inner.lease()
     }

@@ -1,8 +1,7 @@
-//! Verifies a whole store. Its *pack* files have records of three kinds: compressed chunks of NARs, *manifests* (a
-//! NAR's chunk list) and numbered metadata *rows*. The index is derived from them.
+//! Verifies a whole store.
 //!
 //! Checks every record's header and checksum, every chunk's BLAKE3, and then every NAR's SHA-256. Damaged data is
-//! reported and *quarantined* (no longer used), so a re-push heals it. [`VerifyOptions::repair`] also deletes it.
+//! reported and quarantined, so a re-push heals it. [`VerifyOptions::repair`] also deletes it.
 
 use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
@@ -81,7 +80,7 @@ impl Store {
     ) -> Result<VerifyReport> {
         let store = &self.inner;
         let _housekeeping = store.housekeeping.lock();
-        // Only sealed (finished) packs are checked, so the idle ones are sealed first.
+        // Only sealed packs are checked, so the idle ones are sealed first.
         store.seal_idle()?;
         let packs = store.packs.sealed();
         let index = store.index()?;

@@ -1,5 +1,5 @@
-//! A test suite that checks an implementation of `Bucket`, the interface to an S3-like object store, against the
-//! trait's contract. Tests run it on the in-memory bucket and on the S3 client, so that the two behave alike.
+//! Checks an implementation of `Bucket` against the trait's contract. Tests run it on the in-memory bucket and on the
+//! S3 client, so that the two behave alike.
 
 use std::ops::Range;
 

@@ -1,6 +1,6 @@
-//! A local on-disk index of an S3 bucket's contents, rebuilt from the bucket if lost. The bucket's objects are *packs*
-//! of NAR chunks and *manifests* (lists of chunks), each keyed by its hash. A key may have *copies* in several packs.
-//! The index reuses the *locator*, the table in which the local store finds its own chunks.
+//! A local on-disk index of the chunks and manifests in an S3 bucket, rebuilt from the bucket if lost.
+//!
+//! Each is keyed by its hash, and may have copies in several packs. The index reuses the code of the locator.
 
 use std::collections::BTreeSet;
 use std::path::Path;

@@ -1,5 +1,4 @@
-//! *Packs* in an S3 bucket: objects that bundle many NAR chunks and *manifests* (the lists of a NAR's chunks). A pack
-//! is built in memory, written once, indexed by its footer and read in ranges. A *frame* is a chunk compressed by zstd.
+//! Packs in an S3 bucket. Each is built in memory, written once, indexed by its footer and read in ranges.
 //!
 //! **Shape**: as [on disk](crate::record): a head, records that each have a header and a body, a footer that lists
 //! them, and a fixed tail that locates the footer. A manifest's body is just its encoding, and its key is its BLAKE3.

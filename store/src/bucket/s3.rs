@@ -9,9 +9,7 @@
 //! - a circuit breaker opens after five consecutive failures and admits one probe every 5 s; other requests fail
 //!   immediately with [`BucketError::Unreachable`].
 //!
-//! `response` validates lengths, ranges and listing order, and buffers no more than was requested. `failure` classifies
-//! errors. `credentials` and `aws_settings` find the access key, `connector` carries the SDK's HTTP requests, and
-//! `signer` signs requests that bypass the SDK. `clock` measures the server's clock offset, `uplink` the upload speed.
+//! Lengths, ranges and listing order of responses are validated, and no more is buffered than was requested.
 
 mod aws_settings;
 mod clock;

@@ -14,7 +14,7 @@ pub(crate) struct LiveHashSet {
     sealed: bool,
 }
 
-/// A live record that has no hash: a NAR's chunk list by its position in a pack file, or a metadata row by its number.
+/// A live record that has no hash: a manifest by its position in a pack, or a row by its number.
 #[derive(Clone, Copy, Hash)]
 pub(super) enum LiveRecordKey {
     Manifest { pack: PackId, offset: u32 },

@@ -1,9 +1,5 @@
-//! The part of garbage collection that frees disk space: it chooses packs with enough dead records, copies their live
-//! records, and deletes them.
-//!
-//! A *pack* is an append-only file of chunks, *manifests* (the chunk list of a NAR) and numbered metadata *rows*. It is
-//! *sealed* once finished. A *lease* protects what an upload or download uses, and no new lease may use a *condemned*
-//! pack. A *quarantined* copy of a chunk is damaged, and hidden from lookups. A *victim* is a pack chosen for deletion.
+//! The part of garbage collection that frees disk space: it chooses packs with enough dead records as victims, copies
+//! their live records, and deletes them.
 
 use std::collections::BTreeSet;
 

@@ -1,4 +1,4 @@
-//! Slows garbage collection down while it copies live records out of pack files, to leave disk and CPU for clients.
+//! Slows garbage collection down while it copies live records out of packs, to leave disk and CPU for clients.
 //!
 //! A client's upload waits for its data to be durable, and so for all writes queued before it. Copies are therefore
 //! synced in small steps, each followed by a pause proportional to the step. Above `limits.start`, just below the

@@ -1,5 +1,4 @@
-//! Imports a NAR that was downloaded and verified, without decoding or compressing it again. Its *manifest* lists its
-//! chunks, the length and checksum of each chunk's zstd *frame*, and the *file hash*, a SHA-256 of all frames.
+//! Imports a NAR that was downloaded and verified, without decoding or compressing it again.
 
 use bytes::Bytes;
 
@@ -15,7 +14,7 @@ use crate::store::Store;
 use crate::store::append::{CapEnforcement, ChunkWriteOutcome, RecordAppender};
 
 impl Store {
-    /// Stores the NAR of `manifest` with its file `listing`. The lease protects its chunks from garbage collection.
+    /// Stores the NAR of `manifest` with its file `listing`, under the lease.
     ///
     /// The caller has checked each chunk against its id, and all against the NAR's hash. `frame_at` returns the frame
     /// at a position whose chunk is missing here. It is called twice, to hash and to store. That frame is stored
@@ -113,5 +112,5 @@ impl Store {
     }
 }
 
-/// The number of frames that are written next to each other in a pack file, so that one read gets them all later.
+/// The number of frames that are written next to each other in a pack, so that one read gets them all later.
 const BATCH_LEN: usize = 32;

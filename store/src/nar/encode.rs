@@ -1,5 +1,4 @@
-//! Writes a NAR (Nix's archive format) as a stream, and checks that the calls form a valid tree. A NAR is a sequence of
-//! *strings*, each a 64-bit length, the bytes, and zeros up to a multiple of 8.
+//! Writes a NAR as a stream, and checks that the calls form a valid tree.
 
 use crate::nar::grammar::{MAGIC, is_name, is_target, padding_len};
 

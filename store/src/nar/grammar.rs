@@ -1,4 +1,4 @@
-//! The limits and validity rules of the NAR format (Nix's archives) that the parser and the writer share.
+//! The limits and validity rules of the NAR format that the parser and the writer share.
 
 /// Maximum entry name length in bytes: four times Linux's limit, because other systems count characters.
 pub const NAME_LEN_MAX: usize = 1024;

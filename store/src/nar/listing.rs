@@ -1,4 +1,4 @@
-//! Builds the `.ls` listing of a NAR, a JSON description of its file tree, while the NAR is parsed.
+//! Builds the `.ls` listing of a NAR while the NAR is parsed.
 
 use std::fmt::{Display, Write as _};
 

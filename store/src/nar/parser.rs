@@ -1,5 +1,4 @@
-//! A streaming parser that validates a NAR (Nix's archive format) and builds the JSON listing of its files. A NAR is a
-//! sequence of *strings*: a 64-bit length, the bytes, and zeros up to a multiple of 8. [`crate::nar`] has the grammar.
+//! A streaming parser that validates a NAR and builds its listing. [`crate::nar`] has the grammar.
 
 use std::mem;
 

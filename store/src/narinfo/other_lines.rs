@@ -1,4 +1,4 @@
-//! Lines of a narinfo (a cache's metadata for a store path) that are preserved without being interpreted.
+//! Lines of a narinfo that are preserved without being interpreted.
 
 use std::collections::BTreeSet;
 use std::fmt;

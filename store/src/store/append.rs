@@ -1,9 +1,8 @@
-//! Appends records to *packs*, the store's data files, and updates its size and its *locator* of chunks. A record is a
-//! *frame* (a compressed chunk of a NAR), a *manifest* (a NAR's chunk list) or a numbered metadata *row*.
+//! Appends records to packs, and updates the store's size and its locator.
 //!
-//! *Sealing* finishes a pack and marks it as *applied*: the index, the database of metadata, has all its rows, so crash
-//! recovery skips it. Each unsealed pack has one writer, which is *checked out* of a pool and later *checked in* again.
-//! A pack whose writer is in the pool may be sealed at any time, so its rows must be in the index by then.
+//! Sealing a pack marks it as applied, so crash recovery skips it. Each unsealed pack has one writer, which is checked
+//! out of a pool. A pack whose writer is back in the pool may be sealed at any time, so its rows must be in the index
+//! by then.
 
 use crate::error::Result;
 use crate::hash::ChunkId;

@@ -1,5 +1,4 @@
-//! *Attachments* are small objects (*blobs*) of a cache, such as build logs, that are *tied* to store paths. An object
-//! is deleted with the last of its paths. Its *key* is its path below the cache's URL.
+//! An *attachment* is a blob, such as a build log, that is tied to store paths and deleted with the last of them.
 //!
 //! **Shape**: a tie is two empty objects, `attached/<hash part>/<key>` and `attached-to/<key>/<hash part>`, so that a
 //! prefix search finds it from either end. `blob_keys` returns the keys that it finds without the prefix.

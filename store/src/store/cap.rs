@@ -1,7 +1,7 @@
 //! Measures the store's disk usage and enforces its size cap, by evicting paths or refusing writes.
 //!
-//! Usage is the *packs* (data files) plus *derived* bytes: the indexes and the *emergency space*, a placeholder file
-//! that is deleted on a full disk. Eviction begins at `thresholds.start`, a little below `thresholds.cap`.
+//! Usage is the packs plus the derived bytes: the index, the locator and the emergency space. Eviction begins at
+//! `thresholds.start`, a little below `thresholds.cap`.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -79,8 +79,7 @@ impl Store {
         }
     }
 
-    /// Bytes of the NARs that pins (named roots) or the caller's [guard](Store::set_eviction_guard) keep from eviction.
-    /// It scans all paths.
+    /// Bytes of the NARs that pins or the [guard](Store::set_eviction_guard) keep from eviction. It scans all paths.
     pub fn protected_bytes(&self) -> Result<u64> {
         self.inner.protected_bytes()
     }
@@ -173,7 +172,7 @@ impl StoreInner {
         Err(StoreError::no_space(what, self.options.size_cap))
     }
 
-    /// Refuses chunks before the disk is completely full. A *reserve* stays free for metadata and removals.
+    /// Refuses chunks before the disk is completely full. A reserve stays free for metadata and removals.
     pub(crate) fn check_free_space(&self, len: u64) -> Result<()> {
         let (disk, free) = self.disk_space()?;
         let reserve = RESERVE_MAX.min(disk / 8);

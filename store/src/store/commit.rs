@@ -1,5 +1,5 @@
-//! Writes metadata *rows* (numbered changes) by group commit: the rows of concurrent callers share one sync. Rows are
-//! first made durable in the *packs*, the store's append-only files, and then applied to the index for queries.
+//! Writes rows by group commit: the rows of concurrent callers share one sync. Rows are first made durable in the
+//! packs, and then applied to the index.
 
 use std::sync::mpsc::sync_channel;
 
@@ -48,7 +48,7 @@ impl StoreInner {
     }
 
     fn commit_together(&self, batches: Vec<PendingCommit>) {
-        // The chunks and chunk lists of NARs are synced before the rows that depend on them.
+        // Chunks and manifests are synced before the rows that depend on them.
         let mut appender = RecordAppender::new(self);
         if let Err(error) = self.reserve_space_for(&batches).and_then(|()| self.sync()) {
             return fail_all(batches, error);
@@ -66,7 +66,7 @@ impl StoreInner {
             // This fails only if the caller is gone.
             let _ = batch.done.send(outcome);
         }
-        // A full pack is finished only now, because that marks all its rows as applied.
+        // A full pack is sealed only now, because that marks all its rows as applied.
         if let Err(error) = appender.seal_if_full() {
             tracing::warn!(%error, "sealing a pack failed; it is tried again later");
         }

@@ -1,7 +1,4 @@
 //! The components of an open store, and the chunk lookups and damage marks that its operations share.
-//!
-//! NARs are stored as chunks, each compressed into a *frame* in a *pack* file. The `locator` finds a chunk's copies,
-//! and the `index` has the metadata; both are derived from the packs. A *lease* protects data from garbage collection.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::fs::File;
@@ -55,11 +52,11 @@ pub(crate) struct StoreInner {
     pub(super) seq: SequenceAllocator,
     pub(crate) timeline: ClockTimeline,
     pub(super) commits: CommitQueue,
-    /// The callbacks that may veto an *eviction*, the removal of a path to keep the store below its size cap.
+    /// The callbacks that may veto an eviction.
     pub(crate) guard: OnceLock<EvictionGuard>,
     pub(super) touches: PendingAccessTimes,
-    /// Held shared while paths are added to a cache or pinned as roots, and exclusively while unused paths or NARs are
-    /// removed, so that nothing is removed just as it comes into use.
+    /// Held shared while paths are published or pinned, and exclusively while unused paths or NARs are removed, so that
+    /// nothing is removed just as it comes into use.
     pub(crate) publishing: RwLock<()>,
     /// Admits one garbage collection or verification at a time.
     pub(crate) housekeeping: Mutex<()>,

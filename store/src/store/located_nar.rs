@@ -1,5 +1,4 @@
-//! Caches the *manifests* (chunk lists) of recently read NARs and the chunks' locations in the store's *pack* files, so
-//! that repeated reads need no lookups.
+//! Caches the manifests and chunk locations of recently read NARs, so that repeated reads need no lookups.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Repairs the store's *index* without a restart. It is a sled database of metadata, derived from the *pack* files.
+//! Repairs the store's index without a restart.
 //!
 //! A damaged index is deleted, and the caller refills it from the packs. After a failed write, sled must be reopened.
 //! This can happen on copy-on-write file systems, where preallocation does not protect against a full disk.

@@ -1,5 +1,4 @@
-//! The settings of an on-disk store. It keeps its data in *packs*, append-only files that are *sealed* when full.
-//! Garbage collection frees a pack by *rewriting* it, which copies its live records to another pack.
+//! The settings of an on-disk store.
 
 use std::time::Duration;
 

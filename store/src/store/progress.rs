@@ -1,6 +1,6 @@
 //! The progress report of a running garbage collection.
 
-/// A collection's progress. It frees *packs*, the store's data files, by copying their live data and deleting them.
+/// The packs and bytes that a collection has freed so far.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CollectionProgress {
     /// Packs removed so far.

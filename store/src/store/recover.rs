@@ -1,9 +1,5 @@
-//! Crash recovery when a store is opened: repairs torn *packs* (the append-only data files), replays them into the
-//! index of metadata and the locator of chunks, and marks incomplete NARs as damaged.
-//!
-//! A pack holds chunks, *manifests* (a NAR's list of chunks) and *rows* (metadata such as paths and pins). Rows have
-//! sequence numbers, and the highest wins. A pack is *applied* if the index has all its rows, *covered* if the locator
-//! has all its chunks, and *sealed* once it is finished with a footer.
+//! Crash recovery when a store is opened: repairs torn packs, replays them into the index and the locator, and marks
+//! incomplete NARs as damaged.
 
 use std::collections::BTreeSet;
 

@@ -1,6 +1,4 @@
-//! Replays *packs*, the store's append-only files, into the index of metadata and the locator of chunks. The index gets
-//! their numbered *rows* and *manifests* (the chunk lists of NARs). A pack is *applied* once the index has all of
-//! those, and *covered* once the locator has all its chunks. A *sealed* pack never changes again.
+//! Replays packs: their rows and manifests into the index, and their chunks into the locator.
 
 use std::collections::{BTreeSet, HashSet};
 

@@ -1,10 +1,6 @@
 //! The store's metadata API. Every write here may be retried after an error.
 //!
-//! *Publishing* makes a path visible in a cache, once its NAR is stored. A *blob* is a small object, such as a build
-//! log; it may be *attached* to paths, and is removed with them. A *pin* is a named root that protects a closure, with
-//! one *generation* for each path that it was set to. A *lease* protects an upload's data from garbage collection. A
-//! *withheld* path is hidden because its removal could not be written. Paths are *evicted* to stay below the size cap,
-//! and *expire* when unused for too long. Both hold the `publishing` lock, so nothing is published or pinned meanwhile.
+//! Eviction and expiry hold the `publishing` lock, so nothing is published or pinned meanwhile.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -9,8 +9,8 @@ use crate::lock::Mutex;
 
 /// Issues numbers that are never reused, even after a crash.
 ///
-/// A new number must exceed every number in the store's index and data files (*packs*), and either may have numbers
-/// that the other lost. So numbers are reserved in blocks in a small durable file, and each start uses a new block.
+/// A new number must exceed every number in the index and in the packs, and either may have numbers that the other
+/// lost. So numbers are reserved in blocks in a small durable file, and each start uses a new block.
 pub(super) struct SequenceAllocator {
     path: PathBuf,
     /// Numbers to skip after the highest known one: 0, or [`GAP`] if the file was damaged and more may be in use.

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Bytes on disk, kept current without querying the disk at every append to the `packs`, the store's data files.
+/// Bytes on disk, kept current without querying the disk at every append to a pack.
 #[derive(Default)]
 pub(crate) struct SizeCounters {
     pub(super) packs: AtomicU64,

@@ -24,7 +24,7 @@ pub(super) struct S3ErrorContext<'a> {
 
 #[derive(Debug)]
 pub(super) enum AttemptFailure {
-    /// Nothing was sent, because the circuit breaker, which blocks requests during an outage, is open.
+    /// Nothing was sent, because the circuit breaker is open.
     BreakerOpen(String),
     /// Nothing was sent: there was no connection.
     NotSent(String),

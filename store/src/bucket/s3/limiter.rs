@@ -107,7 +107,6 @@ mod tests {
 
     use super::*;
 
-    /// Takes all free permits.
     fn take_all(limiter: &ConcurrencyLimiter) -> Vec<RequestPermit<'_>> {
         let mut context = Context::from_waker(Waker::noop());
         let mut permits = Vec::new();

@@ -172,7 +172,6 @@ fn ties_are_evicted_in_publish_order() {
     }
 }
 
-/// A dry run also predicts evictions.
 #[test]
 fn a_dry_run_predicts_evictions() {
     let mut fixture = StoreFixture::new();
