@@ -1,7 +1,7 @@
 //! Simulates keepers garbage-collecting a shared bucket under faults, in virtual time.
 //!
 //! A [`FaultProfile`] selects the faults. [`run`] executes the schedule of one seed, stops all faults,
-//! and returns measurements and violations in an [`CollectionRunResult`]. Runs are deterministic.
+//! and returns measurements and violations in a [`CollectionRunResult`]. Runs are deterministic.
 //!
 //! The directories, signed logs, journals, plans, writers and collectors are the real code of
 //! `attic-p2p`. Their environment is modelled: a bucket that loses responses and applies requests
@@ -157,7 +157,6 @@ struct CollectionSimulation {
     trace: blake3::Hasher,
 }
 
-/// A scheduled event.
 #[derive(Debug)]
 enum CollectionEvent {
     /// A member pushes or removes a path.

@@ -9,14 +9,6 @@
 //! An older version cannot keep the invariants with a stale view. So logs are exchanged before a
 //! handover from or to the older member, and with the owner before and after a removal by it.
 //! It never loses power, and in its clusters all members write and a path has one build.
-//!
-//! - `schedule` chooses what happens, and runs the quiet times;
-//! - `absences` has members stop, leave, fail and come back;
-//! - `member` has a member's store, `clients` its pushes and removals, `keys` its signatures;
-//! - `following` exchanges logs, `planning` runs the plan, and `retention` pins and expires paths;
-//! - `keeping` asks for promises and evicts, and `promising` answers;
-//! - `bucket` makes paths durable, and loses them;
-//! - `history` has what was acknowledged, and `oracle` the checks.
 
 use std::collections::BTreeSet;
 use std::fmt;

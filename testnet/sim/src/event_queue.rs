@@ -70,7 +70,6 @@ impl TraceHasher {
     }
 }
 
-/// The kind of a trace event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TraceEventKind {
     Step,

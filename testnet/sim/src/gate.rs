@@ -21,7 +21,6 @@ use attic_p2p::transport::gate::AdmissionGate;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 
-/// A host's gate and its state.
 pub(crate) struct HostGate {
     data: Arc<GateStorage>,
     gate: MemberGate<SharedGateState>,

@@ -14,7 +14,6 @@ use crate::index::HostIndex;
 /// A prefix of the message's BLAKE3 hash.
 pub(crate) type MessageId = [u8; 16];
 
-/// A host's gossip state.
 #[derive(Debug, Default)]
 pub(crate) struct GossipState {
     pub(crate) mesh: BTreeSet<HostIndex>,

@@ -118,7 +118,6 @@ pub(crate) struct HostTraffic {
     pub(crate) chunks: u64,
 }
 
-/// A host's clocks.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct HostClock {
     /// Wall-clock offset from true time, in milliseconds.

@@ -1,25 +1,17 @@
 //! Simulates a cluster of `attic-p2p` state machines on one thread, in virtual time.
 //!
 //! A [`Scenario`] defines the hosts, network and steps. [`run`] executes it and returns
-//! measurements and violations in an [`RunOutcome`]. Runs are deterministic: a seed gives the same
+//! measurements and violations in a [`RunOutcome`]. Runs are deterministic: a seed gives the same
 //! [`RunOutcome::trace`] on every machine.
 //!
 //! The replica, directory, log comparison, membership gate, fetching and serving are the node's
 //! real code, with real keys, certificates and signatures. Connections, gossipsub, disks, clocks
 //! and the local store are modelled. Chunks carry only their length and true identity.
 //!
-//! - `event_queue` models time, `link` the network, `disk` storage;
-//! - `host` holds a node's driver state; `connect`, `gossip`, `logs`, `exchange`, `sources` and
-//!   `serving` are the drivers;
-//! - `script` executes a scenario, `byzantine` implements misbehaviour, `mutant` lists deliberate
-//!   bugs;
-//! - `oracle` checks invariants; `measurements` measures;
-//! - `batch` runs many seeds, `report` formats the results.
-//!
 //! [`collection`] is a second simulator, of keepers that collect garbage in one bucket,
 //! [`admins`] a third, of administrators that change a partitioned cluster, [`builds`] a fourth,
 //! of machines that need the same derivations, and [`copies`] a fifth, of members that keep and
-//! remove paths. [`jobs`] runs a year of CI.
+//! remove paths. [`jobs`] runs three years of CI.
 
 pub use crate::batch::{run_seeds, thread_count};
 pub use crate::mutant::Mutant;

@@ -1,7 +1,7 @@
 //! The network model: latency, rates, loss and partitions.
 //!
-//! A *stream* (requests, frames) is reliable and ordered; packet loss delays it, as in TCP. A
-//! *gossiped* message may be lost, duplicated or reordered.
+//! A stream of requests or frames is reliable and ordered; packet loss delays it, as in TCP. A gossiped message may be
+//! lost, duplicated or reordered.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -17,7 +17,6 @@ pub(crate) struct MessageEnvelope {
     pub(crate) message: HostMessage,
 }
 
-/// A message between hosts.
 #[derive(Clone, Debug)]
 pub(crate) enum HostMessage {
     Gossip {

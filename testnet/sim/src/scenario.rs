@@ -78,7 +78,6 @@ pub(crate) struct ClusterSpec {
     pub(crate) dialers: bool,
 }
 
-/// How a host behaves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum HostBehaviour {
@@ -112,7 +111,6 @@ impl HostBehaviour {
     }
 }
 
-/// Expected results.
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub(crate) struct ExpectedResults {

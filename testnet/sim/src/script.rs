@@ -23,7 +23,6 @@ impl ScriptProgress {
     }
 }
 
-/// A scripted action.
 #[derive(Clone, Debug)]
 pub(crate) enum ScriptedAction {
     Step(Box<StepAction>),

@@ -61,7 +61,6 @@ pub(crate) struct SimulatedWorld {
     pub(crate) cluster: ClusterSpec,
 }
 
-/// A scheduled event.
 pub(crate) enum WorldEvent {
     Act(ScriptedAction),
     Dial(HostIndex, HostIndex),
@@ -105,7 +104,6 @@ impl SimulatedWorld {
         self.events.now()
     }
 
-    /// Whether this mutant is active.
     pub(crate) fn has_mutant(&self, mutant: Mutant) -> bool {
         self.mutant == Some(mutant)
     }

@@ -23,7 +23,6 @@ pub(super) struct SimulatedBucket {
     pub(super) objects: BTreeMap<String, (SimulatedObject, u64)>,
 }
 
-/// A mutating request.
 #[derive(Clone, Debug)]
 pub(super) enum BucketMutation {
     Put(String, SimulatedObject),

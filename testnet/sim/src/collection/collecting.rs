@@ -1,4 +1,4 @@
-//! Models the order in which a keeper (a member that writes the bucket) sends requests to collect garbage.
+//! Models the order in which a keeper sends requests to collect garbage.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -5,7 +5,6 @@ use std::collections::BTreeSet;
 /// Index into `CollectionSimulation::nars`.
 pub(super) type NarIndex = usize;
 
-/// A chunk, by its number.
 pub(super) type ChunkNumber = u32;
 
 /// A path and the chunks that its NAR is cut into.

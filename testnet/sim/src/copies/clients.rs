@@ -12,7 +12,6 @@ use crate::copies::member::{IN_MEMORY, SimulatedMember, StoredPathRow};
 use crate::copies::path::{SimulatedPath, SimulatedVersion};
 use crate::copies::{CopySimulation, InvariantResult, LEN, Mutant, OWNER};
 
-/// The origin of the contents that are pushed.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum PushOrigin {
     Fresh,

@@ -1,4 +1,4 @@
-//! Simulated members request promises (commitments to keep a path), hand over their own, and evict paths.
+//! Simulated members request promises, hand over their own, and evict paths.
 //!
 //! The older member has no size cap, and sees to the copies of all that it stores.
 

@@ -52,7 +52,6 @@ pub(super) enum MemberRunState {
     Lost,
 }
 
-/// A stored path.
 pub(super) struct StoredPathRow {
     pub(super) record: PathRecord,
     pub(super) pushed_at: UnixTime,

@@ -1,4 +1,4 @@
-//! The store paths of the simulated caches, and their versions. A version is a path with one particular NAR.
+//! The store paths of the simulated caches, and their versions.
 
 use std::fmt;
 

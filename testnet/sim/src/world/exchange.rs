@@ -366,7 +366,6 @@ impl SimulatedWorld {
         }
     }
 
-    /// Finishes a download.
     fn finish_download(&mut self, at: HostIndex, nar: NarIndex, complete: bool) {
         let now = self.now();
         let Some(download) = self.hosts[at].downloads.remove(&nar) else {

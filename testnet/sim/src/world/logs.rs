@@ -248,7 +248,6 @@ impl SimulatedWorld {
         }
     }
 
-    /// Whether the directory has a valid record of the path.
     fn has_valid_record(&self, at: HostIndex, hash: StorePathHash) -> bool {
         let Some(replica) = &self.hosts[at].replica else {
             return false;

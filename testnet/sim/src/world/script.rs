@@ -16,7 +16,6 @@ use crate::script::ScriptedAction;
 use crate::world::{HostTimer, SimulatedWorld, WorldEvent};
 
 impl SimulatedWorld {
-    /// Schedules a scenario's steps.
     pub(crate) fn schedule_steps(&mut self, scenario: &Scenario) {
         for step in &scenario.steps {
             let at = step.at.at(self.script.scale).0;

@@ -80,7 +80,6 @@ impl SimulatedWorld {
         host.state == HostRunState::Running && self.is_honest(at) && sane && !host.disk_is_full()
     }
 
-    /// The connected components of `hosts`.
     fn connected_components(&self, hosts: &[HostIndex]) -> Vec<Vec<HostIndex>> {
         let mut left: BTreeSet<HostIndex> = hosts.iter().copied().collect();
         let mut groups = Vec::new();

@@ -88,7 +88,6 @@ fn no_request_is_longer_than_what_proxies_let_pass() {
     }
 }
 
-/// The side of a push that is killed.
 #[derive(Clone, Copy, Debug)]
 enum KilledSide {
     /// The client is killed, and run again.
