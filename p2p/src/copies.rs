@@ -2,8 +2,8 @@
 //!
 //! Start with [`plan()`], which says what happens to a path.
 //!
-//! Each member publishes its changes as records in a *log*, which all others read. A copy counts only while a member
-//! *promises* it by such a record. Announcements of stored NARs are only hints at where to download.
+//! A *version* is a path with one particular NAR. A copy of it counts only while a member *promises* it, by a record in
+//! its log that commits it to keep the version. Announcements of stored NARs are only hints at where to download.
 //!
 //! - If a path has too few copies ([`ShortfallReasons`]), every member that stores it requests more from the others,
 //!   until enough have promised ([`PromiseSearch`]). All ask the members in the same order, so nothing is copied twice.

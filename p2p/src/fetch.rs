@@ -1,8 +1,8 @@
 //! Chooses the source for each chunk of a NAR, and when to stop waiting for it.
 //!
-//! A [`FetchScheduler`] plans the download of one NAR from any number of sources. It does no I/O: it takes events and
-//! the time, returns actions, and draws its randomness from a seed. The caller moves the bytes and verifies every chunk
-//! before it reports it, and keeps looking for *sources*: peers or the bucket. A *section* is a run of chunks.
+//! A [`FetchScheduler`] plans the download of one NAR from any number of sources, which are peers or the bucket. It
+//! does no I/O: it takes events and the time, returns actions, and draws its randomness from a seed. The caller moves
+//! the bytes, verifies every chunk before it reports it, and keeps looking for sources.
 //!
 //! - A client reads in order, so the [`WINDOW_SECTIONS`] sections at its position are fetched first, in order. The
 //!   others, up to the caller's read-ahead limit, are fetched rarest first, and the seed breaks ties. Nodes that fetch
@@ -15,8 +15,8 @@
 //! - A late request that the reader needs is *hedged*, or repeated at a second source, within [`HEDGE_PERCENT`] of the
 //!   NAR's bytes. A stalled source is avoided until it is heard again. A source of wrong bytes is banned.
 //! - In a flash crowd (at least as many peers fetching the NAR as having all of it), rendezvous hashing picks one node
-//!   to fetch each *scarce* section, which none of them has yet. The others take over if it makes no progress.
-//! - Near sources come before far ones, by their [`SourceTier`]. A node announces an *intent* for the sections that it
+//!   to fetch each section that none of them has yet. The others take over if it makes no progress.
+//! - Near sources come before far ones, by their [`SourceTier`]. A node announces an intent for the sections that it
 //!   requests from a far source. Its neighbours wait for those, so that each crosses their shared line once.
 //!
 //! Times are durations since any fixed moment. All state is bounded by the number of chunks,
@@ -104,7 +104,7 @@ pub struct FetchScheduler {
     random: SplitMix64,
     /// The chunk that the client needs next.
     reader_chunk: u32,
-    /// The bytes that may still be *hedged*: requested from a second source.
+    /// The bytes that may still be hedged.
     hedge_budget: u64,
     stats: FetchStats,
     /// When stalls were last checked for, and when this node last stored a chunk. The download times out by the latter.
@@ -197,8 +197,8 @@ impl FetchScheduler {
     /// When the caller must send [`FetchEvent::Tick`] unless another event comes first; `None` after the download.
     pub fn next_wake(&self) -> Option<Duration> {
         let checked_at = self.checked_at.unwrap_or_default();
-        // Frequent checks only serve to send a request, or to move one to another source. A *crowded* source, which
-        // serves so many nodes that it queues its replies, counts as leaving no such choice.
+        // Frequent checks only serve to send a request, or to move one to another source. A `Crowded` source queues its
+        // replies, and so counts as leaving no such choice.
         let has_choice = self.sources.iter().count() > 1 && !self.sources.has_crowded_holder();
         if self.is_finished {
             None
@@ -359,7 +359,7 @@ impl FetchScheduler {
         }
     }
 
-    /// Records a chunk, which may have come as a smaller *delta* to a local one. Returns whether a request may follow.
+    /// Records a chunk, which may have come as a delta. Returns whether a request may follow.
     fn on_chunk_arrived(
         &mut self,
         now: Duration,

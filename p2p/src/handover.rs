@@ -1,9 +1,9 @@
-//! The state machine by which one node hands the duty to keep a path over to another.
+//! The state machine of a *handover*, by which one node passes the duty to keep a path to another.
 //!
-//! A node that pushed or promised a path must keep it until it is in the cluster's S3 bucket or another node *promises*
-//! to keep it, and so becomes its *successor*. These rules ensure that some node always has that duty:
+//! A node that pushed or promised a path must keep it until it is in the bucket or another node promises it, and so
+//! becomes its *successor*. These rules ensure that some node always has that duty:
 //!
-//! - a node marks a path as leaving, *and then* requests another node's promise;
+//! - a node marks a path as leaving before it requests another node's promise;
 //! - it releases the path after the promise arrives, if the mark is still set;
 //! - it never promises a path that it has marked as leaving.
 //!

@@ -1,7 +1,7 @@
 //! Estimates the speed of the link to a peer. Reads no clock: time is an argument.
 //!
-//! A chunk of a NAR travels as a *plain* compressed frame, or as a smaller *delta* to data that the receiver has, which
-//! costs CPU time. A link is *slow* if deltas save time on it, and *outrun* if another source is four times as fast.
+//! A chunk travels as a plain frame, or as a smaller delta, which costs CPU time. A link is *slow* if deltas save time
+//! on it, and *outrun* if another source is four times as fast.
 //! The download scheduler sizes its requests by a separate estimate, [goodput](crate::peer_stats).
 
 use std::time::{Duration, Instant};

@@ -1,8 +1,7 @@
 //! Per-peer statistics with which the download scheduler chooses sources, and the bans of peers that sent bad data.
 //!
 //! One table serves all downloads of a node. It outlives connections, so a ban does too. Whether a peer is alive comes
-//! from its [`PeerLink`](crate::link::PeerLink), as a [`LinkProgress`]. Times are durations since any fixed moment. A
-//! *delta* is a chunk that is sent as its difference from an older NAR. A *strike* is a past ban.
+//! from its [`PeerLink`](crate::link::PeerLink), as a [`LinkProgress`]. Times are durations since any fixed moment.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -27,7 +26,7 @@ const SHARED_LINE_RATE: u64 = 4 << 20;
 pub const BANNED_FOR: Duration = Duration::from_secs(600);
 /// Maximum ban duration. Each strike doubles the duration.
 const BANNED_FOR_MAX: Duration = Duration::from_secs(6 * 3600);
-/// A strike expires after this long without another.
+/// A past ban counts as a *strike*, which expires after this long without another.
 const STRIKE_DECAY: Duration = Duration::from_secs(3600);
 
 /// Statistics for up to [`PEERS_MAX`] peers.

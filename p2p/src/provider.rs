@@ -1,17 +1,14 @@
-//! Serves NARs to other members: the responder's side of the bulk stream protocol. An *object* is a NAR with a
-//! particular chunking, its *manifest* lists its chunks, and a *section* is a run of chunks. A chunk is sent as its
-//! stored zstd frame, or as a *delta* against a region of an older NAR, the *base*. A *watch* subscribes a peer to the
-//! sections that this node has. An *intent* tells watchers which sections this node is about to get from far away.
+//! Serves NARs to other members: the responder's side of the bulk stream protocol.
 //!
-//! A [`ProviderScheduler`] does no I/O: it turns events into actions (`event`), and buffers only the manifests being
-//! sent. A request is admitted, looked up by the caller, queued for its peer (`requester`), and read chunk by chunk.
+//! A [`ProviderScheduler`] does no I/O: it turns events into actions, and buffers only the manifests being sent. A
+//! request is admitted, looked up by the caller, queued for its peer, and read chunk by chunk.
 //!
 //! - At most [`SLOTS_MAX`] peers are served at a time. Others get a retry delay instead of being queued. A peer yields
 //!   its slot after [`TURN_LEN`] or [`TURN_TIME`] if others are waiting.
 //! - Peers are served round-robin, with similar byte counts. Client fetches take priority over replication.
 //! - An authorised peer that watches an object gets the list of its other watchers, so that they can exchange chunks.
-//! - Data read but not yet sent to a peer is bounded by [`UNSENT_MAX`], and by a second allowance for *remote* reads,
-//!   from a bucket. Data in transit is bounded by the peer's *credit*: the bytes that it has agreed to receive.
+//! - Data read but not yet sent to a peer is bounded by [`UNSENT_MAX`], and by a second allowance for reads from a
+//!   bucket. Data in transit is bounded by the peer's credit.
 //!
 //! Times are durations since any fixed moment.
 
@@ -65,7 +62,7 @@ pub const RETRY: Duration = Duration::from_millis(100);
 #[derive(Debug, Default)]
 pub struct ProviderScheduler {
     requesters: BTreeMap<NodeId, ServedPeer>,
-    /// The round-robin queue, with each peer that has requests once. It is unrelated to a peer's *turn* in a slot.
+    /// The round-robin queue, with each peer that has requests once. It is unrelated to a peer's turn in a slot.
     turns: VecDeque<NodeId>,
     lookups: BTreeMap<ProviderTaskId, PendingLookup>,
     reads: BTreeMap<ProviderTaskId, PendingRead>,

@@ -1,6 +1,4 @@
-//! The wire format of *bulk streams*, over which nodes request the chunks of NARs from one another. A *manifest* lists
-//! a NAR's chunks, and a *section* is a run of them. A *delta* encodes a chunk against a region of an older NAR, the
-//! *base*. `frame` defines the messages, `encode`, `decoder` and `payload` their bytes, and `credit` the flow control.
+//! The wire format of bulk streams, over which nodes request the chunks of NARs from one another.
 //!
 //! Two nodes share one long-lived stream. Either may send requests. A requester numbers its own requests and every
 //! reply repeats the number, so many requests are in flight at once and their replies mix freely. The frame's type
@@ -33,8 +31,9 @@
 //! | 18 | [`Frame::Delta`] | responder | chunk `u32`, the delta; flag 1: last of the request |
 //! | 19 | [`Frame::Intent`] | responder | sections, `u32` each |
 //!
-//! An *object* is a NarHash and a manifest id, 64 bytes. A bare number after a field is its length in bytes. Frames 16
-//! and 17 add fields to the request that follows them; they are separate frames so that older versions skip them.
+//! An *object* is a NAR with one particular chunking, and is sent as a NarHash and a manifest id, 64 bytes. A bare
+//! number after a field is its length in bytes. Frames 16 and 17 add fields to the request that follows them; they are
+//! separate frames so that older versions skip them.
 
 mod credit;
 mod decoder;

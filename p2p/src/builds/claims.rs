@@ -1,9 +1,9 @@
-//! Tracks which member of the cluster is building which derivation, so that others can wait for the result instead of
-//! building it too. A *claim* says that a member is building one. The *audience* is the members that read its cache.
+//! Tracks which member is building which derivation, so that others can wait for the result instead of building it too.
 //!
-//! A member that builds sends a [`ClaimReport`] with all its claims to the readers of its cache, and each reader
-//! replies with its own report. The next report thus repairs a lost one, and nothing is stored on disk. A claim lapses
-//! unless it is reported again within a *lease* of ten seconds. A node is *idle* after a lease without any claim.
+//! A member that builds sends a [`ClaimReport`] with all its claims to the readers of its cache (the *audience*), and
+//! each reader replies with its own report. The next report thus repairs a lost one, and nothing is stored on disk. A
+//! claim lapses unless it is reported again within a *lease* of ten seconds. A node is *idle* after a lease without any
+//! claim.
 //!
 //! A claim starts as a proposal. It is confirmed once the others have replied without a claim of their own; of two
 //! proposals, the lower node id wins. A proposer does not wait for the reply of a silent member, nor for that of an
@@ -29,7 +29,7 @@ pub struct ClaimReport {
     pub claims: Vec<BuildClaim>,
 }
 
-/// The claim to one build, in a [`ClaimReport`].
+/// A member's statement that it is building a derivation, in a [`ClaimReport`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BuildClaim {
     /// The build.

@@ -1,5 +1,4 @@
-//! Decides whether a Nix command waits for another member's build of a derivation, instead of building it too. A
-//! *claim* is a member's report that it is building one. A *rival* is a member whose claim has priority over ours.
+//! Decides whether a Nix command waits for another member's build of a derivation, instead of building it too.
 //!
 //! A member that lets the command wait in vain is not waited for again. A member's false claims therefore cost a
 //! command at most its time limit once, plus a few seconds per build.

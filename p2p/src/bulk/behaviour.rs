@@ -1,7 +1,7 @@
-//! The libp2p behaviour that opens and accepts bulk streams, the long-lived streams that carry chunks.
+//! The libp2p behaviour that opens and accepts bulk streams.
 //!
-//! Inbound streams reach the swarm's task as ordinary events, so they are never lost. Each open stream takes a *slot*
-//! (a semaphore permit) of its connection. A stream over the peer's limit is reset on arrival.
+//! Inbound streams reach the swarm's task as ordinary events, so they are never lost. Each open stream takes one of its
+//! connection's slots, which are semaphore permits. A stream over the peer's limit is reset on arrival.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Weak};

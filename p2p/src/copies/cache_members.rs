@@ -1,6 +1,4 @@
-//! Lists the members that may keep a cache's paths, and counts their *promises*: the log records by which a member
-//! commits to keep a *version*, which is a path with one particular NAR (named by a `NarTag`). The *directory* is the
-//! state derived from all members' logs. A member's *presence* is its last heartbeat there, which lists its settings.
+//! Lists the members that may keep a cache's paths, and counts their promises.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -225,8 +223,8 @@ impl CacheMembers {
         })
     }
 
-    /// Returns the members that this node relies on to stay online: those with `copies = "all"`, even if they are
-    /// offline now. A node that has this setting itself relies on none.
+    /// Returns the *servers*, the members that this node relies on to stay online: those with `copies = "all"`, even if
+    /// they are offline now. A node that has this setting itself relies on none.
     pub fn servers(&self) -> &[NodeId] {
         &self.servers
     }
@@ -288,8 +286,7 @@ impl CacheMembers {
         copies.promised_by.contains(&self.me)
     }
 
-    /// Returns whether this node has a version, or can fetch it now: from a *holder*, which has announced that it
-    /// stores the NAR but need not keep it, or from the cluster's S3 bucket, in which case the version is *durable*.
+    /// Returns whether this node has a version, or can fetch it now from a holder or from the bucket.
     pub fn is_in_reach(&self, directory: &Directory, hash: StorePathHash, nar: NarTag) -> bool {
         let mut holders = directory.holders(nar).into_iter();
         holders.any(|node| self.is_connected(node))
@@ -302,7 +299,6 @@ impl CacheMembers {
         hash: StorePathHash,
         nar: NarTag,
     ) -> bool {
-        // A *dot* is the id of a record that announces the version.
         let mut dots = directory.dots_of_version(self.cache, hash, nar).into_iter();
         dots.any(|dot| directory.is_durable(dot))
     }

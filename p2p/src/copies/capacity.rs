@@ -1,4 +1,5 @@
-//! Computes how many bytes a member may *promise* to keep for the cluster, and when it must hand some over to others.
+//! Computes how many bytes a member may promise, and when it must hand some over to others.
+//!
 //! A promised path may not be evicted. The gap between the two limits, 60 % and 70 %, keeps paths from moving back.
 
 use attic_store::CapThreshold;

@@ -1,11 +1,8 @@
 //! Decides what happens to one path on one node. This pure function is run by both the node and the simulator.
 //!
-//! Each member writes *records* to its replicated log, and the *directory* is the state derived from all logs. A record
-//! *announces* a *version* (a path with one particular NAR), and counts only if that is signed with the cache's key.
-//! A node *promises* a version by logging that it keeps it. `copies = "own"` keeps only its pushes, `"all"` every path.
-//!
 //! [`plan`] turns a [`PathPlanInputs`] into [`PathAction`]s. It runs whenever the path changes in the store or in the
-//! directory, and when a *sweep* (a scan of all paths) finds that the two differ. Planning again is always harmless.
+//! directory, and when a sweep finds that the two differ. Planning again is always harmless. A record counts only if
+//! its version is signed with the cache's key.
 //!
 //! Four things happen outside the plan, because they depend on a client, another member or the entire store:
 //!
@@ -50,7 +47,7 @@ pub enum PathAction {
     /// Request that other members keep this version. Once they have enough copies, and one that may write the cache has
     /// confirmed its promise, withdraw this node's promise and evict the path, unless it is pinned.
     HandOver(NarTag),
-    /// Write records for the stored attachments (build logs and realisations) that have none.
+    /// Write records for the stored attachments that have none.
     AnnounceAttachments,
     /// Fetch these attachments from a member that has them.
     FetchAttachments(Vec<Attachment>),
@@ -114,7 +111,7 @@ fn resolve_mismatch(
         }
         // Records are still arriving. They may include a later push, which would overrule the deletions below.
         _ if is_owed && path.sync_state == LogSyncState::CatchingUp => vec![PathAction::Wait],
-        // Neither a use nor a *pin* (which protects a closure from expiry) undoes the commands `rm` and `quarantine`.
+        // Neither a use nor a pin undoes the commands `rm` and `quarantine`.
         PathMismatch::Removed => vec![PathAction::Delete(PathStatus::Removed)],
         // The member that let it expire had not seen this use or pin.
         PathMismatch::Expired { is_needed } if path.may_write && is_needed => {
@@ -148,7 +145,7 @@ fn plan_unrecorded(path: &PathPlanInputs, is_needed: bool) -> Vec<PathAction> {
     }
 }
 
-/// Plans a path for which the directory prefers another version, the *rival*, to the stored one.
+/// Plans a path for which the directory prefers a rival to the stored version.
 fn plan_replaced(
     path: &PathPlanInputs,
     replacement: &ReplacedVersion,
@@ -158,8 +155,8 @@ fn plan_replaced(
         dot, record, rival, ..
     } = replacement;
     let may_overrule = is_owed && path.may_write && path.sync_state == LogSyncState::CaughtUp;
-    // If neither the bucket nor any member, even an offline one, has the rival, this node makes its own version win:
-    // it removes the rival's record (`dot`), or announces its own. Otherwise it waits until it could fetch the rival.
+    // If neither the bucket nor any member, even an offline one, has the rival, this node makes its own version win: it
+    // removes the rival's record, or announces its own. Otherwise it waits until it could fetch the rival.
     if !rival.is_kept && may_overrule {
         if replacement.is_announced {
             PathAction::RemoveRival(*dot)
@@ -178,7 +175,7 @@ fn plan_replaced(
     }
 }
 
-/// Plans more copies of each version that has too few (a *shortfall*), and the handover of an unwanted stored one.
+/// Plans more copies of each version that has too few, and the handover of an unwanted stored one.
 fn plan_copies(path: &PathPlanInputs) -> Vec<PathAction> {
     let intact = path.stored.as_ref().filter(|stored| stored.is_intact);
     let mut actions = Vec::new();
@@ -193,7 +190,7 @@ fn plan_copies(path: &PathPlanInputs) -> Vec<PathAction> {
         }
     }
     // A node that signs a path for a pusher without the cache's key promises it too. With `copies = "own"` that copy is
-    // unwanted, and is handed over once members that could keep it (*successors*) are available.
+    // unwanted, and is handed over once successors are available.
     if let Some(stored) = intact
         && stored.is_promised
         && stored.is_unwanted

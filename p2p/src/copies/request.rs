@@ -1,6 +1,4 @@
-//! Decides what a member does when it gets a request to keep a *version*, which is a path with one particular NAR.
-//! To accept, the member *promises* the version: it records in its log that it keeps a copy. In a *handover*, the
-//! requester then drops its own copy. The *directory* is the state derived from the logs of all members.
+//! Decides what a member does when it gets a request to keep a version.
 
 use crate::copies::cache_members::{CacheMembers, PromisedCopies};
 use crate::copies::search::KeepReply;

@@ -1,9 +1,7 @@
-//! Chooses the members from which to request a *promise* to keep a path, until it has enough copies. It does no I/O.
+//! Chooses the members from which to request a promise, until a version has enough copies. It does no I/O.
 //!
-//! A promise is a record in a member's replicated log, and is about a *version*: a path with one particular NAR.
-//! A `Repair` search adds missing copies. Every other search is a *handover*: this node wants to withdraw its promise,
-//! and first needs a *successor*, a member that confirms its own promise in a reply. A member's `CopyPolicy` is to keep
-//! `All` paths, those requested of it, or only its `Own`. A *legacy* member runs an old release that logs no promises.
+//! A `Repair` search adds missing copies. Every other search is a handover: this node wants to withdraw its promise,
+//! and first needs a successor that confirms its own in a reply.
 
 use std::collections::BTreeMap;
 
@@ -103,7 +101,7 @@ impl CacheMembers {
         order
     }
 
-    /// Returns the push in the version's record with the lowest id (*dot*), so that all members choose the same one.
+    /// Returns the push in the version's record with the lowest id, so that all members choose the same one.
     fn first_push(
         &self,
         directory: &Directory,

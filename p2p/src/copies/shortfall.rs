@@ -1,5 +1,6 @@
-//! Decides whether a *version* (a path with one particular NAR) needs another copy. A copy counts only if its member
-//! has promised in its log to keep it. If a path has several versions, one *wins*, and the others are not copied.
+//! Decides whether a version needs another copy.
+//!
+//! Only promised copies count. If a path has several versions, only the winning one is copied.
 
 use attic_store::StorePathHash;
 
@@ -17,7 +18,7 @@ pub struct ShortfallReasons {
     pub is_under_replicated: bool,
     /// Whether this node keeps all paths, but has not promised this one.
     pub is_missed_here: bool,
-    /// Whether only *legacy* members (of an older release) have it, and too few. Those repair only their own pushes.
+    /// Whether only legacy members have it, and too few. Those repair only their own pushes.
     pub is_only_on_legacy: bool,
     /// Whether this node has the version, or can fetch it now.
     pub is_in_reach: bool,

@@ -1,8 +1,4 @@
 //! Gathers the inputs of [`plan`](crate::copies::plan()), which decides what a node does about its copy of a path.
-//!
-//! Each member writes *records* to its log, and the *directory* is the state that follows from all logs. A *dot* is a
-//! record's position in its log. A *version* is a path with one particular NAR. Of several versions one wins, and is
-//! the *rival* of the others. A *promise* is a record in which a member undertakes to keep a version.
 
 use attic_store::pusher::PathPushRecord;
 use attic_store::{PathInfo, StorePathHash};
@@ -26,7 +22,7 @@ pub struct PathPlanInputs {
     pub sync_state: LogSyncState,
     /// Why the path is planned now.
     pub trigger: PlanTrigger,
-    /// Whether the path has a *live* record: one that announces it to the cluster, and has not been removed.
+    /// Whether the path has a live record.
     pub is_announced: bool,
     /// Whether this node has written a live record.
     pub has_own_record: bool,
@@ -34,7 +30,7 @@ pub struct PathPlanInputs {
     pub stored: Option<StoredPath>,
     /// The announced versions that need another copy.
     pub shortfalls: Vec<ShortfallReasons>,
-    /// Whether this node stores an *attachment* of the path: its build log or a realisation.
+    /// Whether this node stores an attachment of the path.
     pub has_attachments: bool,
     /// The announced attachments that this node does not store.
     pub missing_attachments: Vec<Attachment>,
@@ -47,7 +43,7 @@ pub enum PlanTrigger {
     Change,
     /// Work on the path was left for later, and its turn in the node's queue of such work has come.
     Queue,
-    /// A *sweep* (a scan of all paths) has found too few copies of the path.
+    /// A sweep has found too few copies of the path.
     Sweep,
     /// This node has just tried to fetch the rival, and has no room for it.
     NoCapacity,
@@ -97,7 +93,7 @@ pub enum PathMismatch {
     Removed,
     /// A member has let it expire.
     Expired {
-        /// Whether this node knows of a *pin* (which protects a closure), or of a use within the retention period.
+        /// Whether this node knows of a pin, or of a use within the retention period.
         is_needed: bool,
     },
     /// No log mentions it.
@@ -120,7 +116,7 @@ pub enum PathMismatch {
     Replaced(ReplacedVersion),
 }
 
-/// The state of a stored version that has lost to a rival.
+/// The state of a stored version that has lost to its *rival*, the version of the path that the directory prefers.
 #[derive(Clone, Debug)]
 pub struct ReplacedVersion {
     /// The position of the rival's record.
@@ -167,6 +163,8 @@ pub struct RivalAvailability {
 }
 
 /// How thoroughly a sweep, or the plan of one path, compares the node with the directory. Each depth adds to the last.
+///
+/// A *sweep* is a scan of all paths, which finds those that have to be planned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum SweepDepth {
     /// Compare only the number of copies, which the directory has in memory.
@@ -261,7 +259,7 @@ impl CacheMembers {
             && others().any(|node| may_take(node) && (!self.may_write || self.may_both_write(node)))
     }
 
-    /// Returns the rival's availability. Older (*legacy*) releases cannot promise, so their announced copies count.
+    /// Returns the rival's availability. Legacy members cannot promise, so their announced copies count.
     pub fn rival(
         &self,
         directory: &Directory,

@@ -1,10 +1,9 @@
-//! Tracks which chunks of a NAR's download are stored, requested or *open* (neither), by *section* (run of chunks).
+//! Tracks which chunks of a download are stored, requested or *open* (neither), by section.
 
 use std::sync::Arc;
 
 use crate::wire::{ChunkRange, NarLayout, RANGES_MAX, SectionSet};
 
-/// The download state of every chunk of one NAR.
 #[derive(Debug)]
 pub(super) struct ChunkStates {
     layout: Arc<NarLayout>,

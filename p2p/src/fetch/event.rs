@@ -1,5 +1,4 @@
-//! The inputs (events) and outputs (actions) of the state machine that schedules a NAR's download from other nodes.
-//! A NAR is cut into *chunks*, which are requested singly, and sources announce them by *section* (run of chunks).
+//! The events and actions of the download scheduler.
 
 use std::time::Duration;
 
@@ -34,7 +33,7 @@ impl SourceTier {
         self <= Self::Wireless
     }
 
-    /// Whether this is a member from which a local network should fetch each byte only once.
+    /// Whether this source is *far*: a member from which a local network should fetch each byte only once.
     pub fn is_far(self) -> bool {
         !matches!(self, Self::Lan | Self::Origin)
     }
@@ -64,9 +63,7 @@ pub enum FetchEvent {
     /// [`HeldSections::Partial`], even if empty. A bitmap of the wrong length disqualifies the peer.
     SourceAnnounced {
         node: NodeId,
-        /// Its distance.
         tier: SourceTier,
-        /// Its sections.
         have: HeldSections,
     },
     /// A source gained sections.
@@ -90,7 +87,7 @@ pub enum FetchEvent {
         node: NodeId,
         request: RequestId,
         chunk: u32,
-        /// The number of bytes transferred, if the chunk came as a *delta*: its difference to data that this node has.
+        /// The number of bytes transferred, if the chunk came as a delta.
         delta_len: Option<u32>,
     },
     /// A chunk was stored by other means.

@@ -1,10 +1,12 @@
-//! Divides the work when a *crowd* of nodes fetches one NAR from few *complete* sources, which have all of it.
+//! Divides the work when a *crowd* of nodes fetches one NAR from a few sources that have all of it.
 //!
-//! Those sources should send each section (run of chunks) only once, and the crowd then passes it around. So rendezvous
-//! hashing ranks the nodes for each section: rank 0 fetches it, and the next takes over if it stalls.
+//! Those complete sources should send each section only once, and the crowd then passes it around. So rendezvous
+//! hashing ranks the nodes for each section: rank 0 fetches it, and the next takes over if it stalls. A section is
+//! *scarce* while nobody in the crowd has it.
 //!
-//! Neighbours on a LAN *share a line* if even the nearest complete source is *far*: remote, wireless, overloaded or
-//! paused. Each then announces the sections that it fetches from there (its *intent*), and the others wait for those.
+//! Neighbours on a LAN *share a line* if even the nearest complete source is far, that is remote, wireless, overloaded
+//! or paused. Each section should cross that line once, so each node announces an intent for those that it fetches from
+//! there, and the others wait for them.
 
 use std::time::Duration;
 
@@ -13,8 +15,8 @@ use crate::fetch::sources::ChunkSource;
 use crate::peer_stats::PeerTable;
 
 impl FetchScheduler {
-    /// Sets `rank_max` before each scheduling pass. Complete sources are then asked only for *scarce* sections, which
-    /// nobody in the crowd has yet, and only if this node's rank for them is at most `rank_max`. `None` sets no limit.
+    /// Sets `rank_max` before each scheduling pass. Complete sources are then asked only for scarce sections, and only
+    /// if this node's rank for them is at most `rank_max`. `None` sets no limit.
     pub(super) fn update_rendezvous(&mut self, now: Duration, peers: &PeerTable) {
         self.rendezvous.rank_max = None;
         self.rendezvous.has_own_section = false;

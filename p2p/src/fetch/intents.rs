@@ -1,5 +1,5 @@
-//! Tracks *intents*: announcements by nodes of the local network that they are fetching certain sections (runs of
-//! chunks) of a NAR from a far source. Their neighbours wait for those sections instead of fetching them too.
+//! Tracks *intents*: announcements by nodes of the local network that they are fetching certain sections of a NAR from
+//! a far source. Their neighbours wait for those sections instead of fetching them too.
 //!
 //! A node repeats its intent while its source delivers; otherwise the intent soon expires. So a neighbour waits as long
 //! as a slow line takes, but not for a node that has gone to sleep.

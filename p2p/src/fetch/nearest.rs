@@ -1,9 +1,7 @@
-//! The rules by which a NAR's download prefers near sources. Far and paused sources get no request for a section (run
-//! of chunks) that a nearer one has, or has announced an *intent* to fetch. *Goodput* is measured bytes a second.
+//! The rules by which a download prefers near sources.
 //!
-//! The *tiers*, nearest first, are `Lan`, `Crowded` (local, but shared by many), `Wireless`, `Site` (direct, but not
-//! near), `Wan` (relayed), `Origin` (the bucket) and `Paused` (a member to be used only as a last resort). All but
-//! `Lan` and `Origin` count as *far*. The costlier a far source is, the longer the download waits for a busy near one.
+//! Far and paused sources get no request for a section that a nearer one has, or has announced an intent to fetch. The
+//! costlier a far source is, the longer the download waits for a busy near one.
 
 use std::time::Duration;
 

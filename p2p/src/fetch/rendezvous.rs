@@ -1,5 +1,4 @@
-//! This node's rank for each section (run of chunks) in the *crowd* of nodes that fetch the same NAR.
-//! The first in rank fetches a *scarce* section, which only *complete* sources have: those with the whole NAR.
+//! This node's rank in the crowd, for each section. The first in rank fetches a scarce section for the others.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! Tracks the chunk requests that one NAR download has in flight, and how long recent ones took, which tells when a
-//! request is late. Times are kept per *tier*, the network distance of a source. A *section* is a run of chunks.
+//! Tracks the requests that a download has in flight, and the recent latencies of each tier, which tell when a request
+//! is late.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;

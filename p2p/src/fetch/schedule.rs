@@ -1,11 +1,7 @@
-//! Chooses the next *section* (run of chunks) of a NAR to request, and its source: a peer, or the bucket (`Origin`).
+//! Chooses the next section of a NAR to request, and its source.
 //!
-//! The *window* is the few sections that the reading client needs next. A *complete* source has the whole NAR.
-//! *Goodput* is a peer's measured bytes a second, or 0 if it is unknown.
-//!
-//! Nodes that fetch the same NAR divide the work. Rendezvous hashing *ranks* them for each section, and the first one
-//! gets it from a complete source. A node that requests a section from a *far* peer (any but a fast, wired one on its
-//! LAN) announces that *intent*, so that its neighbours on the LAN wait for its copy.
+//! The few sections that the reading client needs next, the *window*, come first. Ranks and intents leave some sections
+//! to other nodes that fetch the same NAR.
 
 use std::time::Duration;
 
@@ -22,7 +18,7 @@ struct CandidateSource {
     node: NodeId,
     /// How much this source is preferred for the next request; higher is better.
     score: u64,
-    /// The size in bytes of its next request (a *block*), which asks for some or all chunks of one section.
+    /// The size in bytes of its next request, which asks for some or all chunks of one section.
     block_len: u64,
     /// Nearer sources. This source gets no request for a section that one of them has.
     preferred: Vec<NodeId>,
@@ -184,7 +180,7 @@ impl FetchScheduler {
         }
     }
 
-    /// The most urgent section with *open* chunks (neither stored nor requested) that a candidate can serve.
+    /// The most urgent section with open chunks that a candidate can serve.
     fn next_section(&self, now: Duration, candidates: &[CandidateSource]) -> Option<u32> {
         let head = self.reader_section();
         let window_end = head.saturating_add(WINDOW_SECTIONS);

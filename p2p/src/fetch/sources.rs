@@ -1,8 +1,6 @@
-//! The sources of one NAR's download, and the *sections* (runs of chunks) that each has.
+//! The sources of a download, and the sections that each has.
 //!
-//! The *crowd* is the sources that are still fetching it too. They divide the sections by a hash that all can compute.
-//! A *tier* is a network distance, and a lower one is nearer. Every peer beyond the nearest tier, `Lan`, is *far*, and
-//! `Origin` is the S3 bucket. Neighbours *share a line* if they use one uplink, which each section should cross once.
+//! The sources that are still fetching form the crowd, and divide the sections by a hash that all can compute.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

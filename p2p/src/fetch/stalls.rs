@@ -1,6 +1,4 @@
-//! Takes a NAR download's requests away from stalled sources, and *hedges* late ones: repeats them at a second source.
-//! A source is a peer or the S3 bucket. Its *tier* is its network distance (`Origin` for the bucket), and its *goodput*
-//! is its measured bytes a second, or 0 if unknown.
+//! Takes a download's requests away from stalled sources, and hedges late ones.
 
 use std::cmp::Reverse;
 use std::time::Duration;

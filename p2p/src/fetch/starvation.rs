@@ -1,5 +1,4 @@
-//! Decides when a NAR download that receives no chunks fails. Sources announce *sections* (runs of chunks). The
-//! `needed` ones are those missing within the read-ahead of the reading client.
+//! Decides when a download that receives no chunks fails.
 
 use std::time::Duration;
 

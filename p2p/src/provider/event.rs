@@ -1,6 +1,4 @@
-//! The inputs (events) and outputs (actions) of the *provider*, the state machine that serves NARs to other members. An
-//! *object* is a NAR with a particular chunking, its *manifest* lists its chunks, and a *section* is a run of chunks. A
-//! chunk is sent as its stored zstd *frame*, or as a *delta* against an older NAR that the peer has, the *base*.
+//! The events and actions of the provider.
 
 use std::sync::Arc;
 
@@ -78,7 +76,6 @@ pub enum ProviderEvent {
     /// This node has stored more sections of an object.
     SectionsGained {
         object: ChunkedNarId,
-        /// Its new sections.
         sections: Vec<u32>,
     },
     /// This node is fetching sections from a far source. Nearby peers are told, so that they need not do the same.

@@ -1,7 +1,4 @@
-//! The provider's state for one peer that fetches NARs from this node: its queued requests and its flow control.
-//! An *object* is a NAR with a particular chunking, and its *manifest* lists its chunks. Chunks use up the *credit*
-//! that the peer grants. A *remote* object is read from the S3 bucket. Only a few peers are served at once, each for a
-//! *turn*. Each request starts with a *lookup*, which checks the peer's rights. Times count from any fixed moment.
+//! The provider's state for one peer: its queued requests and its flow control. Times count from any fixed moment.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -33,7 +30,7 @@ pub(super) struct ServedPeer {
     pub(super) watches: BTreeMap<RequestNumber, SectionSubscription>,
 }
 
-/// A *watch*: a peer's subscription to learn which sections (runs of chunks) of an object this node has or gains.
+/// A peer's watch of one object.
 #[derive(Debug)]
 pub(super) struct SectionSubscription {
     pub(super) object: ChunkedNarId,
@@ -58,7 +55,7 @@ pub(super) struct PendingResponse {
     pub(super) manifest_sent: usize,
     /// Chunks to read, in order.
     pub(super) ranges: VecDeque<ChunkRange>,
-    /// An older NAR, and a byte range of it for each of the next chunks. A chunk may be sent as a delta against that.
+    /// The base, and its region for each of the next chunks, which may then be sent as deltas.
     pub(super) base: Option<(DeltaBaseName, VecDeque<BaseRegion>)>,
     /// The number of chunks that are being read.
     pub(super) reading: usize,

@@ -1,5 +1,6 @@
-//! *Watches*: subscriptions by which fetching peers learn which sections (runs of chunks) of a NAR this node has.
-//! A watch begins with an asynchronous *lookup*, which checks the peer's right to read and finds the stored sections.
+//! *Watches*: subscriptions by which fetching peers learn which sections of a NAR this node has.
+//!
+//! A watch begins with an asynchronous lookup, which checks the peer's right to read and finds the stored sections.
 //! Sections gained meanwhile wait in `queued_sections`, which is `Some` exactly while a lookup runs. The reply is a
 //! `Have` frame, and each later gain a `HaveDelta`. A watch that `has_replied` is thus known to be authorised.
 
@@ -13,7 +14,7 @@ use crate::ids::NodeId;
 use crate::wire::{ChunkedNarId, DELTA_MAX, Frame, HeldSections, OTHERS_MAX, RequestNumber};
 
 impl ProviderScheduler {
-    /// Starts or repeats the watch with the request number `req`. An *object* is a NAR with a particular chunking.
+    /// Starts or repeats the watch with the request number `req`.
     pub(super) fn watch(&mut self, peer: NodeId, req: RequestNumber, object: ChunkedNarId) {
         let watches = &mut self.requester(peer).watches;
         let has_replied = match watches.get(&req) {
@@ -70,7 +71,7 @@ impl ProviderScheduler {
         }
         watch.has_replied = true;
         let queued_sections = watch.queued_sections.take().unwrap_or_default();
-        // An *intent* lists what this node is fetching from afar. It precedes `Have`, on which the peer picks sources.
+        // The intent precedes `Have`, on which the peer picks its sources.
         if let Some((sections, _)) = self.intents.get(&object).cloned() {
             self.send(peer, Frame::Intent { req, sections });
         }

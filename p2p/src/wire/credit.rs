@@ -1,4 +1,4 @@
-//! Flow control for the streams that carry NARs. *Credit* is the bytes that a receiver allows its peer to send.
+//! Flow control for bulk streams. *Credit* is the bytes that a receiver allows its peer to send.
 
 /// Bytes of [`Data`](super::Frame::Data) a node takes from one peer before it gives credit: the most
 /// that any set of downloads keeps in flight at one peer.

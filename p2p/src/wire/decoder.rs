@@ -1,4 +1,4 @@
-//! Decodes the bytes of a bulk stream, over which peers exchange the chunks of NARs, into frames, incrementally.
+//! Decodes the bytes of a bulk stream into frames, incrementally.
 
 use bytes::{Buf, BytesMut};
 
@@ -15,8 +15,8 @@ pub struct WireDecoder {
     buffer: BytesMut,
     /// Bytes still to come of a frame of an unknown type.
     skip: usize,
-    /// The next request's cache, and the older NAR (*base*) against which its chunks may be sent as differences. They
-    /// arrive in frames of their own before the request, so that older versions skip them.
+    /// The next request's cache and base. They arrive in frames of their own before it, so that older versions skip
+    /// them.
     prefixes: RequestPreamble,
     failure: Option<FrameDecodeError>,
 }

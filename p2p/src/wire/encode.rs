@@ -1,6 +1,4 @@
-//! Encodes the frames of a bulk stream, over which peers exchange the chunks of NARs. [`crate::wire`] has the format.
-//! A header is (type, flags, request number). A request's cache and its *base*, the older NAR against which chunks may
-//! be sent as deltas, go into frames of their own before it, which older versions skip.
+//! Encodes the frames of a bulk stream. [`crate::wire`] has the format.
 
 use std::time::Duration;
 
@@ -215,7 +213,7 @@ fn put_object(out: &mut BytesMut, object: &ChunkedNarId) {
     out.put_slice(object.manifest.as_bytes());
 }
 
-/// Writes a state byte and a `u32`. Only a partial NAR has a number of sections (runs of chunks) and a bitmap there.
+/// Writes a state byte and a `u32`. Only a partial NAR has a number of sections and a bitmap there.
 fn put_have(out: &mut BytesMut, have: &HeldSections) {
     match have {
         HeldSections::Nothing => out.put_slice(&[0, 0, 0, 0, 0]),

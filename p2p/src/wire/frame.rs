@@ -1,6 +1,4 @@
-//! The frames of the bulk stream protocol, with which peers exchange the chunks of NARs, and their limits. A *manifest*
-//! lists a NAR's chunks, and a *section* is a run of them. An *object* is a NAR with one particular manifest. *Credit*
-//! is the bytes that a requester allows to be sent. The parent module documents the encoding.
+//! The frames of a bulk stream, and their limits. The parent module documents the encoding.
 
 use std::time::Duration;
 
@@ -47,7 +45,7 @@ pub struct ChunkedNarId {
     pub cache: Option<CacheId>,
 }
 
-/// Identifies a *base*: an older NAR of the request's cache, against which a chunk is sent as a difference (*delta*).
+/// Identifies the base of a delta, which is an older NAR of the request's cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct DeltaBaseName {
     /// Its store path.
@@ -137,7 +135,6 @@ pub enum Frame {
     /// Announces the stored sections, replacing earlier announcements.
     Have {
         req: RequestNumber,
-        /// The stored sections.
         have: HeldSections,
     },
     /// Announces the sections that were stored since the last announcement. It is unrelated to `Frame::Delta`.

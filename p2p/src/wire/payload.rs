@@ -1,5 +1,4 @@
-//! Decodes the payload of each frame type of the bulk stream protocol, with which peers exchange the chunks of NARs,
-//! and states its size limit. [`crate::wire`] has the table of fields. An *object* is a NAR with a particular chunking.
+//! Decodes the payload of each frame type, and states its size limit. [`crate::wire`] has the table of fields.
 
 use std::time::Duration;
 
@@ -21,7 +20,7 @@ use crate::wire::frame::{
 };
 use crate::wire::sections::bitmap_len;
 
-/// A request's cache and its *base* (an older NAR to make deltas against), which arrive in separate frames before it.
+/// A request's cache and base, which arrive in separate frames before it.
 #[derive(Debug, Default)]
 pub(super) struct RequestPreamble {
     pub(super) cache: Option<CacheId>,
@@ -169,7 +168,7 @@ fn read_manifest(req: u32, payload: &mut Bytes) -> Option<Frame> {
     })
 }
 
-/// Reads which sections (runs of chunks) a peer has: a state byte, their total number, and a bitmap if only some.
+/// Reads which sections a peer has: a state byte, their total number, and a bitmap if it has only some.
 fn read_have(payload: &mut Bytes) -> Option<HeldSections> {
     let state = payload.try_get_u8().ok()?;
     let len = payload.try_get_u32().ok()?;

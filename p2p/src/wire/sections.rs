@@ -1,5 +1,5 @@
 //! Groups a NAR's chunks into *sections*: the runs of chunks that downloads schedule and that nodes announce. Only
-//! chunks are verified, not sections. A *frame* is a compressed chunk, and a *manifest* lists the chunks of a NAR.
+//! chunks are verified, not sections.
 
 use std::ops::Range;
 
