@@ -1,14 +1,14 @@
 //! Decides which peers to dial, and when. Uses no clock, sockets or randomness.
 //!
-//! Addresses come from the configuration, *tickets* (invitations to join), mDNS and peers (their own and other nodes').
-//! The dialer dials every known node without a direct connection: immediately, then with backoff, and immediately again
-//! when the network changes or a lost peer returns. Recently connected peers are retried every few seconds. Time is an
-//! argument and jitter is derived from a seed. Addresses from mDNS and about other nodes are *unverified*.
+//! Addresses come from the configuration, tickets, mDNS and peers (their own and other nodes'). The dialer dials every
+//! known node without a direct connection: immediately, then with backoff, and immediately again when the network
+//! changes or a lost peer returns. Recently connected peers are retried every few seconds. Time is an argument and
+//! jitter is derived from a seed. Addresses from mDNS and about other nodes are *unverified*.
 //!
 //! A former member is forgotten at once. A CI job's node and a *stranger* (a node that is no member) are forgotten
 //! after a few failures: if they still run, they dial in.
 //!
-//! In a [large](MemberList::is_large) cluster, a node dials only a few *persistent* peers, and others on demand.
+//! In a [large](MemberList::is_large) cluster, a node dials only a few persistent peers, and others on demand.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -49,7 +49,7 @@ const BACKOFF_CAPS: [(Duration, Duration); 2] = [
     (Duration::from_secs(3600), BACKOFF_LOST_MAX),
     (Duration::from_secs(24 * 3600), Duration::from_secs(60)),
 ];
-/// Maximum backoff for a peer that was connected within the last hour, unless many peers are *lost* (disconnected).
+/// Maximum backoff for a peer that was connected within the last hour, unless many peers are lost.
 pub const BACKOFF_LOST_MAX: Duration = Duration::from_secs(6);
 /// The backoff cap is at least this much per lost peer, to leave capacity for other dials.
 const BACKOFF_PER_LOST_PEER: Duration = Duration::from_secs(1);

@@ -26,9 +26,9 @@ pub struct ListedMember {
     pub is_temporary: bool,
     /// The addresses that the member has published.
     pub addresses: Vec<Multiaddr>,
-    /// Set if it is a *hub*, which relays connections between networks, with the reason why it counts as one.
+    /// Why it counts as a hub, if it does.
     pub hub: Option<RelayHubReason>,
-    /// Whether it is a *keeper*, which may write the cluster's S3 bucket. Every administrator may.
+    /// Whether it is a keeper. Every administrator is.
     pub is_keeper: bool,
     /// Whether it takes a copy of every path.
     pub keeps_all: bool,

@@ -1,8 +1,8 @@
 //! Cluster membership and rights.
 //!
-//! A cluster is a key pair. Its public key is in the [`genesis`] record, whose hash is the cluster
-//! id, so the id pins the root of trust. Every other statement chains to this key in one or two
-//! steps, so any node can verify any other offline:
+//! A cluster is a key pair, the **cluster key**. Its public half is in the [`genesis`] record, whose hash is the
+//! cluster id, so the id pins the root of trust. Every other statement chains to this key in one or two steps, so any
+//! node can verify any other offline:
 //!
 //! ```text
 //! cluster key ── certificate                    a founder, a renewal, a counted ticket
@@ -15,10 +15,12 @@
 //!
 //! - a [`certificate`] names a node, its role and [`scopes`] (the caches that it may read and write), for 30 days; a
 //!   **delegation** lets another key make certificates, never with more rights or a longer life than its own;
+//! - an **issuer** is a member that redeems tickets and renews certificates;
 //! - a [`ticket`] is the text given to a new member. A **counted** one is redeemed at its issuer, which tracks its uses
 //!   in an [`invite`]. With an **open** one, the new member issues its own certificate;
 //! - a [`revocation`] is permanent: a revoked node can only rejoin with a new key;
-//! - [`rights`] change what a member may do, and can make it an administrator; so can a [`backup`] of the cluster key;
+//! - an **administrator** is a member that has the cluster key. [`rights`] change what a member may do, and can make it
+//!   an administrator; so can a [`backup`] of the key;
 //! - the [`gate`] admits connections, using the messages of [`hello`];
 //! - [`sealing`] hides a cache's secrets from everybody but the nodes they are for.
 //!

@@ -1,5 +1,7 @@
-//! Functions on libp2p addresses. A node's address is a host and a TCP port, optionally followed by a node id. A
-//! *circuit* leads through a relaying node instead: `HOST/tcp/PORT/p2p/RELAY/p2p-circuit`.
+//! Functions on libp2p addresses.
+//!
+//! A node's address is a host and a TCP port, optionally followed by a node id. The address of a circuit is
+//! `HOST/tcp/PORT/p2p/RELAY/p2p-circuit`.
 
 use std::net::SocketAddr;
 

@@ -5,7 +5,7 @@
 //! after a panic, and requests fail in the meantime.
 //!
 //! The handle is cheap to clone. Any call may be cancelled, in which case it may or may not take effect. Nodes talk by
-//! *gossip* (broadcasts), *control requests* (one small message and its reply) and *bulk streams* (for NAR chunks).
+//! gossip, [control requests](crate::control) and [bulk streams](crate::bulk).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -148,7 +148,6 @@ impl NetworkHandle {
             return Err(RequestError::Length(bytes.len()));
         }
         let link = self.link(node);
-        // A peer has a few slots for concurrent requests. A turn is one slot; shares cap those of one kind of request.
         let _share = link.requests().acquire_share(slot).await;
         let response = async {
             let turn = link.requests().acquire_turn(slot).await;

@@ -1,8 +1,8 @@
 //! Searches for a libp2p relay that can open a circuit to a node that cannot be dialed. Uses no clock or sockets.
 //!
-//! A *circuit* is a connection through a relay. Any peer that is connected to the wanted node can be the relay, and all
-//! other peers refuse at once. A search tries each relay once and does not repeat, so that offline nodes cause
-//! no further traffic. A search that has no relay left to try is *idle*.
+//! Any peer that is connected to the wanted node can be the relay, and all other peers refuse at once. A search tries
+//! each relay once and does not repeat, so that offline nodes cause no further traffic. A search that has no relay left
+//! to try is idle.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};

@@ -1,5 +1,4 @@
-//! The dialer's methods for a cluster that is too large for a *full mesh*, in which all members connect to each other.
-//! A node then stays connected to a few *persistent* peers, which `selection` picks, and dials other members on demand.
+//! The dialer's methods for a large cluster, in which most members are dialed on demand.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,5 +1,4 @@
-//! Ranks the candidates for the peers that a node of a large cluster stays connected to. A *hub* is a member that
-//! relays for others, and a *keeper* is one that writes the S3 bucket. CI jobs are not *lasting*, and are never chosen.
+//! Ranks the candidates for a node's persistent peers. CI jobs are never chosen.
 
 use crate::ids::NodeId;
 use crate::member_list::{ListedMember, MemberList};

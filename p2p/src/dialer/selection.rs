@@ -1,8 +1,7 @@
-//! Selects a node's peers in a cluster that `is_large`: too large for a *full mesh*, in which all connect to all.
+//! Selects a node's peers in a cluster that is too large for a full mesh.
 //!
-//! A few *persistent* peers stay connected, and others are dialed on demand. A *hub* relays for members behind routers.
-//! The nodes of CI jobs are *temporary* members, and all others *lasting*. If only the jobs make the cluster large, all
-//! lasting members are persistent peers, so they still form a full mesh.
+//! A few *persistent* peers stay connected, and others are dialed on demand. If only CI jobs make the cluster large,
+//! all other members (the *lasting* ones) are persistent peers, so they still form a full mesh.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! The addresses of members, as they appear in tickets (invitations to join) and in replies that redirect a joiner.
+//! The addresses of members, as they appear in tickets and in replies that redirect a joiner.
 //!
 //! The text is passed unchanged to the transport, which decides whether it is dialable. It is only
 //! checked to be safe for terminals and logs: short, one line, plain ASCII.

@@ -1,4 +1,4 @@
-//! Membership certificates and their chains to the *cluster key*, whose public half is in the cluster's `genesis`.
+//! Membership certificates and their chains to the cluster key.
 //!
 //! Either the cluster key signs a certificate, or it signs a delegation to another key that does. A delegated
 //! certificate's role, scopes and expiry must be within the delegation's. There is no third link, so verifying
@@ -35,7 +35,7 @@ pub struct Certificate {
     pub node: NodeId,
     /// The key that secrets for this node are encrypted to. Trusted only if the node itself presents the certificate.
     pub sealing_key: SealingKey,
-    /// The node's role: a plain member, or one that may also write the bucket.
+    /// The node's role.
     pub role: Role,
     /// The node's cache permissions.
     pub scopes: Scopes,
@@ -127,7 +127,7 @@ impl Certificate {
             && (self.scopes.is_keyless() || !other.scopes.is_keyless())
     }
 
-    /// The open (multi-use) ticket with which the node has issued this certificate to itself, if it has.
+    /// The open ticket with which the node has issued this certificate to itself, if it has.
     pub fn open_ticket(&self) -> Option<&Delegation> {
         match &self.issuer {
             CertIssuer::Delegate(signed) if signed.value().usage == DelegatedKeyUsage::Invite => {
@@ -210,7 +210,7 @@ pub struct Delegation {
 /// The purpose of a delegated key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DelegatedKeyUsage {
-    /// The key of an *open ticket*: an invitation whose holders issue their own certificates with it.
+    /// The key of an open ticket, with which its holders issue their own certificates.
     Invite,
     /// The key of a node that issues certificates to joining nodes, and renews them.
     Issuer,

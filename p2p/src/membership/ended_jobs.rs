@@ -1,5 +1,5 @@
-//! The signed statement with which an administrator tells all members to drop the logs of ended CI jobs. Each job joins
-//! as a short-lived member and writes its own log of changes, which every node would otherwise keep for ever.
+//! The signed statement with which an administrator tells all members to drop the logs of ended CI jobs. Each job
+//! writes its own log, which every node would otherwise keep for ever.
 
 use serde::{Deserialize, Serialize};
 

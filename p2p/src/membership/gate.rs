@@ -1,7 +1,4 @@
-//! Decides whether a connecting node is admitted to the cluster, as a member or with a ticket. The *dialer* sends a
-//! hello, and the *listener* replies. A *ticket* is the secret with which a node joins. An *issuer* redeems tickets and
-//! renews certificates, but with an *open* ticket a node issues its own. Secrets for a node are encrypted to its public
-//! *sealing key*. The *cluster key* is the root of trust, and is named in `genesis`, the cluster's founding record.
+//! Decides whether a connecting node is admitted to the cluster, as a member or with a ticket.
 //!
 //! The checks are pure: [`check_hello`] and [`check_reply`] decide from a [`GateView`] of the node's state.
 //! [`MemberGate`] connects them to the transport and does the I/O: it consults the issuer's on-disk invitation table
@@ -65,7 +62,7 @@ pub struct GateView {
     pub is_issuer: bool,
     /// Other issuers, to redirect joining nodes to.
     pub issuers: Vec<NodeAddress>,
-    /// The newest known *rights* of the members that have any: later changes to what their certificates allow.
+    /// The newest known rights of the members that have any.
     pub rights: BTreeMap<NodeId, Signed<MemberRights>>,
     /// The nodes that have left. Unlike revoked ones, they are admitted until their certificates expire.
     pub departed: BTreeSet<NodeId>,
@@ -73,7 +70,7 @@ pub struct GateView {
     pub forgotten: BTreeSet<NodeId>,
     /// The members whose certificate is from an open ticket, each with the key of that ticket.
     pub tickets: BTreeMap<NodeId, NodeId>,
-    /// Whether, and in which roles, releases are admitted that cannot drop the replicated logs of ended CI jobs.
+    /// Whether, and in which roles, releases are admitted that cannot drop the logs of ended CI jobs.
     pub legacy_nodes: LegacyNodePolicy,
 }
 
@@ -124,7 +121,7 @@ impl GateView {
 /// A node's membership state.
 #[derive(Clone, Debug)]
 pub enum LocalMembership {
-    /// The node has a counted ticket (one with limited uses) with this key.
+    /// The node has a counted ticket with this key.
     Joining(InviteKey),
     /// The node has this certificate, which may have expired.
     Member(Signed<Certificate>),
@@ -366,7 +363,7 @@ impl<S: GateBackend> MemberGate<S> {
         MemberGate { state }
     }
 
-    /// Applies `legacy_nodes` only to older releases. Newer ones append an *ability mark* to their message of type `T`.
+    /// Applies `legacy_nodes` only to older releases. Newer ones append an ability mark to their message of type `T`.
     fn legacy_policy_for<T: DeserializeOwned>(&self, message: &[u8]) -> LegacyNodePolicy {
         if has_ability_mark::<T>(message) {
             LegacyNodePolicy::Admitted

@@ -1,10 +1,9 @@
 //! The messages with which two nodes admit each other to a connection.
 //!
 //! One message goes each way, after the handshake has authenticated both keys and before any protocol starts. The
-//! dialer presents a certificate or proves that it has a *counted* ticket (one with limited uses). The listener
-//! presents its certificate and any updates for the dialer, or refuses. Both messages start with a version byte that is
-//! read first, and the listener replies in the dialer's version, so the older program can always detect that it is
-//! older.
+//! dialer presents a certificate or proves that it has a counted ticket. The listener presents its certificate and any
+//! updates for the dialer, or refuses. Both messages start with a version byte that is read first, and the listener
+//! replies in the dialer's version, so the older program can always detect that it is older.
 //!
 //! The proof names both authenticated ends of the channel. It needs no nonce, since it is invalid from any other sender
 //! or to any other receiver.
@@ -34,13 +33,13 @@ pub struct Hello {
 /// A dialer's proof that it may connect.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Credential {
-    /// A member's certificate. With an *open* ticket, whose uses are not counted, a new member issues its own.
+    /// A member's certificate. With an open ticket, a new member issues its own.
     Member(Signed<Certificate>),
     /// A request to join.
     Join(JoinCredential),
 }
 
-/// A counted ticket, shown to its *issuer*: the member that counts its uses and makes the certificate.
+/// A counted ticket, as it is shown to its issuer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinCredential {
     /// The public half of the ticket's key.
@@ -120,7 +119,7 @@ pub struct AdmittedReply {
 }
 
 impl AdmittedReply {
-    /// The most revocations in one message. The rest arrive later, when the nodes synchronise their logs of changes.
+    /// The most revocations in one message. The rest arrive later, when the nodes synchronise their logs.
     pub const REVOCATIONS_MAX: usize = 48;
 }
 

@@ -1,8 +1,8 @@
-//! The table of *counted* tickets, which admit a limited number of nodes to the cluster.
+//! The table of counted tickets.
 //!
-//! A ticket is a bearer secret, so its uses must be counted in one place: this table, stored in a file on the node that
-//! created the ticket (its *issuer*). The table records which nodes redeemed it, so a node whose reply was lost can
-//! retry without consuming another use.
+//! A ticket is a bearer secret, so its uses must be counted in one place: this table, stored in a file on the issuer
+//! that created the ticket. The table records which nodes redeemed it, so a node whose reply was lost can retry without
+//! consuming another use.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{Debug, Formatter, Result as FmtResult};
@@ -68,7 +68,7 @@ pub struct InviteTerms {
 }
 
 impl InviteTerms {
-    /// The terms of an *open* ticket. That kind is not counted: a `delegation` lets its key issue certificates.
+    /// The terms of an open ticket, which are those of the `delegation` to its key.
     pub fn from_delegation(delegation: &Delegation) -> Self {
         Self {
             role: delegation.role,

@@ -1,5 +1,4 @@
-//! Decides whether to admit nodes whose program is too old to drop the logs of ended CI jobs. Every member, a CI job
-//! too, writes a log of its changes, and all others replicate it. A *keeper* is a member that writes the S3 bucket.
+//! Decides whether to admit nodes whose program is too old to drop the logs of ended CI jobs.
 
 use crate::membership::refusal::AdmissionRefusal;
 use crate::membership::{Role, VERSION};

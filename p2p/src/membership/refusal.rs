@@ -1,5 +1,4 @@
-//! The reasons why a node refuses a peer's connection or its request to join the cluster. A *ticket* is the secret with
-//! which a node joins, and an *issuer* is a member that redeems tickets and renews the certificates of membership.
+//! The reasons why a node refuses a peer's connection or its request to join the cluster.
 
 use serde::{Deserialize, Serialize};
 use thiserror::Error;

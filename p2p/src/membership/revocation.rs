@@ -1,12 +1,11 @@
-//! Revokes nodes, caches, and the *tickets* with which nodes join. A member proves its membership with a *certificate*.
-//! An *open* ticket contains a key with which any number of joining nodes sign their own certificates.
+//! Revokes nodes, tickets and caches.
 //!
-//! A revocation is signed by the *cluster key*, the root of trust that `genesis` names, and is permanent. The set only
-//! grows, so nodes converge regardless of arrival order. A node revoked by mistake must rejoin with a new key.
+//! A revocation is signed by the cluster key, and is permanent. The set only grows, so nodes converge regardless of
+//! arrival order. A node revoked by mistake must rejoin with a new key.
 //!
-//! Certificates from a revoked ticket or *issuer* (a member that certifies others) are also refused, because anyone
-//! with that key could have backdated them. A member that joined with an open ticket survives the ticket's revocation
-//! once an issuer has renewed its certificate. A ticket's [withdrawal](RevocationSubject::withdrawal) keeps all members.
+//! Certificates from a revoked ticket or issuer are also refused, because anyone with that key could have backdated
+//! them. A member that joined with an open ticket survives the ticket's revocation once an issuer has renewed its
+//! certificate. A ticket's [withdrawal](RevocationSubject::withdrawal) keeps all members.
 //!
 //! Revoking a cache removes it for good. Normally its owner deletes it, but a revoked owner cannot, and still knows the
 //! cache's signing keys. This gives the cluster key no new power: it could already revoke all writers, and no path
@@ -34,7 +33,7 @@ pub struct Revocation {
     pub cluster: ClusterId,
     /// The revoked node, ticket or cache.
     pub subject: RevocationSubject,
-    /// For a node, the *cut* of its replicated log: the number of its last batch of records to count. `None` keeps all.
+    /// For a node, the *cut* of its log: the number of the last segment that counts. `None` keeps all.
     pub upto_seq: Option<u64>,
     /// The time of revocation. Entries that a revoked keeper adds to its journal from then on are ignored.
     pub at: UnixTime,

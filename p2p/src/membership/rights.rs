@@ -1,13 +1,12 @@
-//! Changes to a member's rights after it has joined, and the handover of the secret *cluster key*, the root of trust.
-//! Rights are a role (a `Keeper` may also write the S3 bucket) and *scopes*: the caches that it may read and write.
+//! Changes to a member's rights after it has joined, and the transfer of the cluster key between administrators.
 //!
-//! A member's *certificate* proves its membership and states rights. It is in the log in which the member publishes its
-//! changes, and a change is valid if any certificate there allows it, so earlier work survives a loss of rights. A
-//! renewed certificate never allows less, since versions before 0.3.0 check all changes against the newest one. Rights
-//! are therefore taken away with [`MemberRights`], which decide what a node may get and do from now on.
+//! A member's certificates are in its log, and a record is valid if any certificate there allows it, so earlier work
+//! survives a loss of rights. A renewed certificate never allows less, since versions before 0.3.0 check all records
+//! against the newest one. Rights are therefore taken away with [`MemberRights`], which decide what a node may get and
+//! do from now on.
 //!
-//! An administrator is a member that has the cluster key. The key travels over a connection and never through a log,
-//! where a former administrator could decrypt it for ever.
+//! The cluster key travels over a connection and never through a log, where a former administrator could decrypt it for
+//! ever.
 
 use serde::{Deserialize, Serialize};
 

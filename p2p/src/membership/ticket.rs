@@ -1,10 +1,10 @@
 //! Tickets: everything needed to join a cluster, in one line of text.
 //!
-//! A ticket contains the cluster's *genesis* (founding record with its public key), for verifying certificates; some
-//! member addresses; and the seed of a key, which is the secret. There are two kinds:
+//! A ticket contains the cluster's genesis, for verifying certificates; some member addresses; and the seed of a key,
+//! which is the secret. There are two kinds:
 //!
-//! - a **counted** ticket admits a fixed number of nodes. It is redeemed with its *issuer*, the member that counts the
-//!   uses. The key only proves possession of the ticket.
+//! - a **counted** ticket admits a fixed number of nodes. It is redeemed with its issuer, which counts the uses. The
+//!   key only proves possession of the ticket.
 //! - an **open** ticket admits any holder until it expires. Its key is delegated by the cluster
 //!   key, so the new node issues its own certificate and any member admits it.
 //!

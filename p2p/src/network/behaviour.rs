@@ -1,5 +1,4 @@
-//! Configures the libp2p protocols that members speak: gossip, small *control* requests, *bulk* streams for NAR chunks,
-//! and NAT traversal. A *circuit* is a connection through a relay, at which its target has a *reservation*.
+//! Configures the libp2p protocols that members speak: gossip, control requests, bulk streams and NAT traversal.
 
 use std::error::Error;
 use std::hash::{BuildHasher, RandomState};

@@ -1,5 +1,5 @@
-//! The messages from a `NetworkHandle` to the task that owns all connections. Each variant carries the arguments of the
-//! handle's method of that name. A *bulk* stream transfers NAR chunks, and a *control* request is a small query.
+//! The messages from a `NetworkHandle` to the task that owns all connections. Each variant carries the arguments of one
+//! of the handle's methods.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! The errors of the peer-to-peer network: from starting it, publishing gossip, sending requests and dialing.
+//! The errors of the network.
 
 use std::io;
 
@@ -47,7 +47,7 @@ pub enum GossipPublishError {
     Unavailable,
 }
 
-/// Why a *control request*, a small query to one peer, got no reply.
+/// Why a control request got no reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum RequestError {
     /// Longer than [`crate::control::REQUEST_LEN_MAX`].

@@ -1,4 +1,4 @@
-//! The events that the peer-to-peer network delivers to the node: connections, gossip, requests and abuse.
+//! The events that the network delivers to the node.
 
 use bytes::Bytes;
 use libp2p::Multiaddr;
@@ -51,7 +51,7 @@ pub enum NetworkEvent {
     /// Gossip for a peer was dropped, as it is slow or its connection was replaced, so the peer may have missed
     /// changes. Dropped when the queue is full. The periodic comparison of logs then catches the peer up.
     GossipUnsent { node: NodeId },
-    /// A *control request*, which is a small query by a peer. Dropping `reply` fails the request, as does a full queue.
+    /// A peer's control request. Dropping `reply` fails the request, as does a full queue.
     Request {
         from: NodeId,
         /// At most [`crate::control::REQUEST_LEN_MAX`].

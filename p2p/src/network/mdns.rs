@@ -2,7 +2,7 @@
 //!
 //! libp2p's implementation runs once for each address of the machine. Each instance responds to all others, and all
 //! IPv6 instances send into one network, so the packets grow with the square of the machine's containers. Here, each
-//! *responder* task uses its own interface only, and reports *sightings*: the addresses that other nodes announce.
+//! responder task uses its own interface only.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! The settings with which the peer-to-peer network starts: addresses, discovery, relays and gossip topics.
+//! The settings with which the network starts.
 
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ pub struct NetworkOptions {
     /// Peers to stay connected to, from the configuration. `/p2p/…` is optional. Host
     /// names (`/dns/…`) are resolved by the system.
     pub peers: Vec<Multiaddr>,
-    /// Like `peers`, but taken from the ticket (invitation) with which this node joins.
+    /// Like `peers`, but taken from the ticket with which this node joins.
     pub from_ticket: Vec<Multiaddr>,
     /// The members at the start: see [`super::NetworkHandle::set_members`].
     pub members: Arc<MemberList>,
@@ -45,7 +45,7 @@ pub struct NetworkOptions {
 }
 
 impl NetworkOptions {
-    /// Whether *circuits*, which are connections through a relaying member, can be made.
+    /// Whether circuits can be made.
     pub(crate) fn uses_relays(&self) -> bool {
         self.relay_client || !self.relays.is_empty()
     }

@@ -1,5 +1,4 @@
-//! A snapshot of the peers, bans and counters of the peer-to-peer network. A *circuit* is a connection through a
-//! relaying member, and a *bulk stream* transfers the chunks of NARs.
+//! A snapshot of the network's peers, bans and counters.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Builds the libp2p *swarm*, which owns all connections to peers, runs it, and rebuilds it after a panic.
+//! Builds the libp2p swarm, runs it, and rebuilds it after a panic.
 //!
 //! A panic may happen in the task itself or in one of the tasks libp2p starts for connections. The
 //! second would leave a connection that is neither alive nor closed, so both end the swarm with all

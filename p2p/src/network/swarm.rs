@@ -2,8 +2,7 @@
 //! commands into libp2p calls.
 //!
 //! It never blocks: no disk I/O, no hashing beyond one message, no waiting on a full queue. `to_node` is the queue to
-//! the rest of this process; if it is full, `send` keeps an event for later and `offer` drops it. The *dialer* decides
-//! whom to dial and when. A *circuit* is a connection through a relaying peer, at which its target has a *reservation*.
+//! the rest of this process; if it is full, `send` keeps an event for later and `offer` drops it.
 
 use std::collections::{BTreeMap, HashMap};
 use std::time::{Duration, Instant, SystemTime};
@@ -65,7 +64,7 @@ pub(crate) enum SwarmExit {
     Broken,
 }
 
-/// The event loop of one swarm. Its submodules add the methods for dialing, connections, relays and requests.
+/// The event loop of one swarm.
 pub(crate) struct SwarmTask<'a> {
     swarm: Swarm<Behaviour>,
     state: &'a mut PersistentNetworkState,

@@ -1,4 +1,5 @@
-//! Wraps libp2p's transport for *circuits* (connections through relays), and hides its listen addresses.
+//! Wraps libp2p's transport for *circuits*, which are connections through a relaying peer, and hides its listen
+//! addresses.
 //!
 //! A node has a *reservation* with each of its peers, which lets others reach it through that peer. libp2p makes each
 //! one a listen address, and its identify protocol would send all of them to every peer.

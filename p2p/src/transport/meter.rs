@@ -1,4 +1,4 @@
-//! A hook on a connection's socket that reports traffic to the peer's [`PeerLink`], which tracks whether it is alive.
+//! A hook on a connection's socket that reports traffic to the peer's [`PeerLink`].
 //!
 //! Received bytes show that the peer is alive. A write that blocks and later resumes is reported too, with the time at
 //! which it blocked: the wait shows that this node's own uploads are saturating a slow network link.

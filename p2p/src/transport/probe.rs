@@ -3,8 +3,8 @@
 //! Every peer reports the address at which it sees us, a *candidate*. The client tries each once and stores it forever,
 //! so this wrapper bounds them: a member that keeps reporting new addresses could exhaust memory.
 //!
-//! The wrapper also delays probes while a connection is *young* ([`YOUNG_CONNECTION_AGE`]). The peer's dial back makes
-//! a second connection, and of two young connections to a peer, one is closed as a duplicate. That could interrupt the
+//! The wrapper also delays probes while a connection is young ([`YOUNG_CONNECTION_AGE`]). The peer's dial back makes a
+//! second connection, and of two young connections to a peer, one is closed as a duplicate. That could interrupt the
 //! probe, and the client never retries the address.
 
 use std::collections::{BTreeMap, BTreeSet};

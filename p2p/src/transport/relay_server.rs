@@ -1,4 +1,4 @@
-//! Wraps libp2p's relay to limit the *circuits* (relayed connections) at both of their ends.
+//! Wraps libp2p's relay to limit the circuits at both of their ends.
 //!
 //! A circuit takes a stream on the relay's connections to both the caller and the callee, and one stream too many
 //! closes a connection. libp2p counts only the caller's. It also opens at most ten circuits to a callee at a time and

@@ -1,5 +1,4 @@
-//! Stacks the layers of a connection: TCP or a *circuit* through a relay, noise (encryption), the admission *gate*,
-//! which checks that the remote belongs to the cluster, and yamux (streams).
+//! Stacks the layers of a connection: TCP or a circuit, noise (encryption), the admission gate, and yamux (streams).
 //!
 //! A relay cannot read the bytes it carries. Relayed and hole-punched connections pass the same gate.
 //!
@@ -14,8 +13,7 @@
 //!   1       (one byte: accepted) →
 //! ```
 //!
-//! If the listener is a *newcomer*, which has yet to be admitted to the cluster itself, the last byte is left out, and
-//! all three messages follow in the other direction.
+//! If the listener is a newcomer, the last byte is left out, and all three messages follow in the other direction.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -73,7 +71,7 @@ pub fn test_transport(
 }
 
 /// Builds a node's transport, with `streams_max` streams per connection. Every connection passes `gate`, and then
-/// reports its traffic to `links`, which track whether peers are alive. Fails if the identity cannot sign.
+/// reports its traffic to `links`. Fails if the identity cannot sign.
 pub(crate) fn build_transport(
     identity: &Identity,
     gate: Arc<dyn AdmissionGate>,

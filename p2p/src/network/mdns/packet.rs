@@ -52,7 +52,7 @@ impl MdnsPacket {
             })
             .filter_map(|text| read_address(text))
             .collect();
-        // If the sender is none of the hosts that the packet names, a *reflector* forwarded it from another network.
+        // If the sender is none of the hosts that the packet names, a reflector forwarded it from another network.
         let is_reflected = named
             .iter()
             .all(|(_, address)| address.iter().next() != Some(source.into()));

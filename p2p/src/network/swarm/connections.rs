@@ -1,8 +1,7 @@
 //! Handles the life cycle of a peer connection: it opens, identifies its peer, replaces other connections, and closes.
-//! A *circuit* is a connection through a relay. When one closes, its peer is *rerouted*: it counts as connected, and
-//! its requests wait, while `searches` tries the other relays. The `dialer` knows addresses and schedules direct dials.
-//! `to_node` is the event queue to the rest of the program: if it is full, `offer` drops an event and `send` keeps it.
-//! Handlers return `Option<()>` only to exit early with `?`, if the peer or the connection is gone.
+//!
+//! When a circuit closes, its peer is *rerouted*: it counts as connected, and its requests wait, while the other relays
+//! are tried. Handlers return `Option<()>` only to exit early with `?`, if the peer or the connection is gone.
 
 use std::time::{Duration, Instant};
 

@@ -1,6 +1,4 @@
 //! Makes outbound connection attempts: resolves names, dials, tries fallback addresses, and classifies failures.
-//! The `dialer` decides which *targets* (nodes or bare addresses) are due. `searches` look for a relay that can open a
-//! *circuit* (a relayed connection) to a node. `Failure` is libp2p's dial error, and `DialError` is this crate's.
 
 use std::error::Error;
 use std::io;
@@ -43,7 +41,7 @@ impl SwarmTask<'_> {
             self.resolve_and_dial(attempt, dial.addresses);
         }
         self.open_due_circuits(now);
-        // A peer that has lost its circuit counts as connected while it is *rerouted*, that is, another is sought.
+        // A peer that has lost its circuit counts as connected while it is rerouted.
         self.end_failed_reroutings(now);
         if self.state.is_seeking != self.searches.is_seeking_any() {
             self.publish_status();

@@ -1,5 +1,4 @@
-//! Opens and closes on-demand connections. A cluster that is too large for a full mesh connects to most members only
-//! while it needs them. The `dialer` chooses whom to dial and to drop. A *circuit* is a connection through a relay.
+//! Opens and closes the on-demand connections of a large cluster, as the dialer decides.
 
 use std::time::Instant;
 

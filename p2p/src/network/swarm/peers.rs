@@ -1,6 +1,6 @@
-//! The record of each connected peer and its connections, and the choice of the best connection. A *circuit* is a
-//! connection through a relay. A connection is *young* for its first few seconds. If both nodes dial each other at
-//! once, they get two young connections, and must agree on which one to keep.
+//! The record of each connected peer and its connections, and the choice of the best connection.
+//!
+//! If both nodes dial each other at once, they get two young connections, and must agree on which one to keep.
 
 use std::time::{Duration, Instant};
 
@@ -23,7 +23,7 @@ use crate::transport::relay_server::{CIRCUITS_PER_OLDER_PEER_MAX, CIRCUITS_PER_P
 /// Pings in a row that must fail for a connection to count as dead.
 const PINGS_MISSED_MAX: u32 = 2;
 
-/// The most characters that are kept of a peer's *agent*: the name and version that it reports.
+/// The most characters that are kept of the name and version that a peer reports.
 const AGENT_LEN_MAX: usize = 128;
 
 /// Characters that are kept of a peer's *start id*: its protocol version, with a number that changes at each restart.
@@ -94,7 +94,7 @@ impl PeerConnection {
     }
 
     /// The peer's distance: `Wan` if relayed, `Site` if direct with a long round trip, and `Lan` if that is short or
-    /// not measured yet. A *neighbour*, found by mDNS, is `Lan` even if it is slow.
+    /// not measured yet. A neighbour that mDNS has found is `Lan` even if it is slow.
     fn tier(&self, is_neighbour: bool) -> SourceTier {
         if self.relay.is_some() {
             SourceTier::Wan

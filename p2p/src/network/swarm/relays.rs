@@ -1,6 +1,7 @@
-//! Opens *circuits*, or connections through a relay, to nodes that no direct connection reaches, and supplies hole
-//! punching with addresses. A *search* for a node tries, one after another, the peers that granted this node a relay
-//! reservation. *Last-resort* relays are members that are paused or limit their uploads, and should be spared.
+//! Opens circuits to nodes that no direct connection reaches, and supplies hole punching with addresses.
+//!
+//! A search for a node tries, one after another, the peers that granted this node a reservation. *Last-resort* relays
+//! are members that are paused or limit their uploads, and should be spared.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -90,7 +91,7 @@ impl SwarmTask<'_> {
                 is_last_resort,
                 peer.is_older_version,
                 !is_configured,
-                // In a large cluster, only a *hub* (a member that all sites reach) is likely connected to the target.
+                // In a large cluster, only a hub is likely connected to the target.
                 list.is_large() && !list.is_hub(relay),
                 peer.best().min_rtt,
             )

@@ -1,5 +1,4 @@
-//! Sends *control requests* (small messages with one reply) to peers, passes theirs to the rest of this node, and opens
-//! *bulk streams*, which carry NARs. A peer's *link* records its traffic, from which callers tell that it is alive.
+//! Sends control requests to peers, passes theirs to the rest of this node, and opens bulk streams.
 
 use std::time::Instant;
 

@@ -1,4 +1,4 @@
-//! The state of this node's reservation with one relay, which lets peers reach it there, and the backoff for retries.
+//! The state of this node's reservation with one relay, and the backoff for retries.
 
 use std::time::{Duration, Instant};
 

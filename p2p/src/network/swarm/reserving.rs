@@ -1,6 +1,7 @@
 //! Keeps a reservation with every directly connected peer that relays, so that others can reach this node through it.
-//! libp2p requests one by listening on the *circuit* address, this node's address through the relay, so a reservation
-//! ends when its listener closes. The handlers return `None` if they ignore an event of an unknown relay or listener.
+//!
+//! libp2p requests one by listening on this node's circuit address, so a reservation ends when its listener closes. The
+//! handlers return `None` if they ignore an event of an unknown relay or listener.
 
 use std::time::Instant;
 

@@ -32,7 +32,6 @@ pub(crate) struct PersistentNetworkState {
     pub(crate) listeners: HashMap<ListenerId, usize>,
     pub(crate) me: NodeId,
     pub(crate) dialer: Dialer,
-    /// For each peer, the record of its traffic, which tells whether it is alive.
     pub(crate) links: LinkTable,
     pub(crate) local_addresses: LocalAddressMonitor,
     /// The local port from which hole punching dials.
@@ -43,7 +42,7 @@ pub(crate) struct PersistentNetworkState {
     pub(crate) counters: NetworkCounters,
     rate_limiter: RateLimiter,
     pub(crate) to_node: EventSender,
-    /// Passes the streams that peers open for NAR transfers to the node.
+    /// Passes the bulk streams that peers open to the node.
     pub(crate) streams: mpsc::Sender<BulkStream>,
     /// Whether every known peer has had a first dial attempt.
     pub(crate) tried_all: bool,
