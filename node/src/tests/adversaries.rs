@@ -33,7 +33,6 @@ pub(super) fn swap_chunks(stream: BulkStream, store: Store) -> BoxFuture<'static
     }))
 }
 
-/// Truncates every frame.
 pub(super) fn truncate_frames(stream: BulkStream, store: Store) -> BoxFuture<'static, ()> {
     Box::pin(serve_wrong_chunks(stream, store, |frames, chunk| {
         vec![frames[chunk].slice(..frames[chunk].len() - 1)]

@@ -89,7 +89,6 @@ impl WriterPair {
         at.row(self.name, &self.hash).unwrap()
     }
 
-    /// Sends a push plan for the path.
     async fn plan(&self, at: &TestMember, dry_run: bool) {
         let reply = at.plan(self.name, self.hash, dry_run).await;
         assert!(reply.missing.is_empty() && reply.session.is_none());
@@ -320,7 +319,6 @@ async fn repush_signs_a_path_without_a_valid_signature() {
 }
 
 impl TestMember {
-    /// Sends a push plan for a stored path.
     async fn plan(&self, cache: &str, hash: StorePathHash, dry_run: bool) -> PushPlanReply {
         let nar_hash = self.row(cache, &hash).expect("it is stored").info.nar_hash;
         let paths = [json!({ "hash": hash, "nar_hash": nar_hash })];

@@ -78,7 +78,7 @@ impl TestMember {
         self.try_post(route, body).await.unwrap()
     }
 
-    /// Posts to the admin API.
+    /// Like `post`, but returns a failure instead of panicking.
     pub(super) async fn try_post(&self, route: &str, body: Value) -> Result<Value, String> {
         let relative = route.trim_start_matches('/');
         let call = self.node.api(Method::POST, relative).json(&body);
@@ -141,7 +141,6 @@ impl TestMember {
         until("the cache's key has arrived", has_key).await;
     }
 
-    /// Runs `work` on a blocking thread.
     pub(super) async fn run_blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Services) -> T + Send + 'static,
@@ -346,7 +345,7 @@ pub(super) async fn founder_reader_outsider() -> ([TestMember; 3], CacheId) {
     with_writing_outsider(&[]).await
 }
 
-/// Like `parted`, but the outsider may write the named caches.
+/// Like `founder_reader_outsider`, but the outsider may write the named caches.
 pub(super) async fn with_writing_outsider(write: &[&str]) -> ([TestMember; 3], CacheId) {
     let [founder, reader, outsider] = [
         TestMember::start().await,

@@ -65,7 +65,6 @@ impl TestMember {
     }
 }
 
-/// The derived name of a cache.
 fn derived_name(name: &str, id: CacheId) -> String {
     format!("{name}-{}", &id.to_string()[..8])
 }

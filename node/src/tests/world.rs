@@ -142,7 +142,6 @@ impl TestPeer {
         }
     }
 
-    /// Connects to another peer.
     pub(super) async fn connect(&self, other: &Self) {
         let addresses = || other.network.listen_addresses();
         until("the peer listens", || !addresses().is_empty()).await;
@@ -298,7 +297,6 @@ pub(super) async fn read(mut reader: DownloadReader) -> (Vec<u8>, Result<Vec<u8>
     }
 }
 
-/// A generous deadline.
 pub(super) fn generous_deadline() -> Instant {
     Instant::now() + Duration::from_secs(30)
 }
@@ -309,7 +307,7 @@ pub(super) async fn until(what: &str, mut is_so: impl FnMut() -> bool) {
             sleep(Duration::from_millis(2)).await;
         }
     };
-    // Records missed by gossip are requested within 30 s. A revocation may take a minute .
+    // Records missed by gossip are requested within 30 s. A revocation may take a minute.
     let waited = timeout(Duration::from_secs(60), waiting).await;
     assert!(waited.is_ok(), "{what}");
 }
@@ -321,7 +319,6 @@ async fn serve_by(handler: StreamHandlerFn, mut streams: mpsc::Receiver<BulkStre
     }
 }
 
-/// A gate that lets everybody in.
 struct AdmitAllGate;
 
 impl AdmissionGate for AdmitAllGate {

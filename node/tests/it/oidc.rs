@@ -16,11 +16,9 @@ use tokio::time::Instant;
 
 use crate::harness::{TestNode, until};
 
-/// An identity provider in this process.
 struct FakeOidcProvider {
     url: String,
     keys: Arc<Mutex<Vec<Jwk>>>,
-    /// Requests received.
     request_count: Arc<AtomicU64>,
     task: JoinHandle<()>,
 }

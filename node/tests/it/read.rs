@@ -24,7 +24,6 @@ async fn cache_info_has_the_required_fields() {
     node.get("/main/nix-cache-info?x=1").await.expect(200);
 }
 
-/// A narinfo has everything, and a signature of the cache.
 #[tokio::test]
 async fn narinfo_is_complete_and_signed() {
     let other = SamplePath::file("other", b"x");
@@ -85,7 +84,6 @@ async fn every_field_comes_back_as_it_was_pushed() {
     assert!(value("Sig").starts_with("main"), "{text}");
 }
 
-/// The URL of a NAR is keyed by its hash.
 #[tokio::test]
 async fn nar_url_is_keyed_by_content() {
     let sample = SamplePath::file("sample", b"contents");

@@ -520,7 +520,6 @@ async fn a_path_with_evicted_references_is_refused() {
     assert!(node.has(&later).await && node.has(&base).await);
 }
 
-/// Many at once, and none fails.
 #[tokio::test]
 async fn five_hundred_concurrent_uploads() {
     let node = TestNode::start().await;

@@ -528,7 +528,6 @@ async fn a_nar_that_another_cache_has_is_not_fetched_again() {
     stored_narinfo_in(&node, "second", &sample).await;
 }
 
-/// Redirects are followed, and not for ever.
 #[tokio::test]
 async fn redirects_are_followed_and_bounded() {
     let (upstream, sample) = upstream_with(1 << 20, Compression::Xz).await;

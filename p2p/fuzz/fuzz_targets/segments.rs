@@ -46,7 +46,6 @@ fn check_segment(segment: &Segment) {
     }
 }
 
-/// Asserts that a record round-trips.
 fn assert_round_trip(record: &Record) {
     if let Ok(encoded) = record.encode() {
         assert_eq!(Record::decode(&encoded).as_ref(), Ok(record));

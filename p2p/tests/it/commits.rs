@@ -175,5 +175,4 @@ impl LogStore for FailingLog {
     }
 }
 
-/// Paths in one commit.
 const PATHS: u32 = 40;

@@ -1,4 +1,4 @@
-//! Tests how the directory applies (folds) logs: equal logs give equal state, and only authorised records count.
+//! Tests how the directory folds logs: equal logs give equal state, and only authorised records count.
 
 use std::collections::BTreeMap;
 use std::slice;

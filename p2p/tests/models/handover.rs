@@ -78,7 +78,6 @@ enum ModelAction {
 
 struct HandoverModel {
     mutant: Option<Mutant>,
-    /// The request budget.
     requests_left: u8,
 }
 

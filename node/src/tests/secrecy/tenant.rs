@@ -1,5 +1,5 @@
-//! Tests that nothing a tenant (an outsider with her own caches) does with the manual's token changes the team's
-//! trusted keys, pushes or responses, compared with a run without her.
+//! Tests that nothing a tenant does with the manual's token changes the team's trusted keys, pushes or responses,
+//! compared with a run without her.
 //!
 //! She uses the server. The server and a laptop share their builds, which a reader fetches.
 

@@ -52,7 +52,6 @@ struct UpstreamState {
     open: watch::Sender<bool>,
 }
 
-/// A logged request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct LoggedRequest {
     pub(crate) target: String,

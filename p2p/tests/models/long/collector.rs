@@ -18,7 +18,6 @@ use attic_p2p::journal::{Condemnations, PackReference, condemnations_key, newest
 use attic_store::PackId;
 use stateright::{Checker, HasDiscoveries, Model, Property};
 
-/// The model's bounds.
 #[derive(Clone, Copy)]
 struct ModelBounds {
     writers: usize,
@@ -1031,7 +1030,6 @@ mod walks {
         crashes: 4,
     };
 
-    /// Statistics of a walk.
     #[derive(Default)]
     struct WalkStats {
         steps: usize,
@@ -1043,7 +1041,6 @@ mod walks {
         living: usize,
     }
 
-    /// Random numbers from a seed.
     struct XorshiftRng(u64);
 
     impl XorshiftRng {
