@@ -1,8 +1,6 @@
 //! State shared by all commands: the configuration, the data directory, and the choice of a node and a token.
 //!
-//! *The service* is this machine's system-wide node. A *guest* is a local user who reaches the node without a token.
-//! The *admin token*, a file in the data directory, allows everything. A *login* is a remote node's endpoint and token
-//! that `attic-node login` has stored. *Named* means given by an option, a variable or a login.
+//! An endpoint or a token is *named* if an option, a variable or a login gives it.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};

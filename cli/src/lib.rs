@@ -1,10 +1,22 @@
 //! The command line of attic-node.
 //!
 //! Each subcommand is a file in `commands`, with its options in `args`, and prints through `ui`, `show` and `format`.
-//! `context` and `logins` choose the *node*, the server that stores data, and `client` talks to it. `push` and
-//! `sending` upload paths to a *cache*, a named set of store paths; `unattended` and `queue` do so automatically, and
-//! `import` reads other caches. `nix` queries the local Nix, `machine` changes its settings and the services, and
-//! `doctor` checks them. `steps` has procedures that commands share. `nix_conf` makes edits that can be undone:
+//! `context` and `logins` choose the node, and `client` talks to it. `push` and `sending` upload paths to a cache,
+//! `unattended` and `queue` do so automatically, and `import` reads other caches. `nix` queries the local Nix,
+//! `machine` changes its settings and the services, and `doctor` checks them. `steps` has procedures that commands
+//! share, and `nix_conf` makes edits that can be undone.
+//!
+//! Words to know, besides those of the store, p2p and node crates:
+//!
+//! - the **service** is the machine's system-wide node. It is set up by `install`, by the Debian package, or by the
+//!   **module** for NixOS or nix-darwin;
+//! - the **pusher** is a second service, which pushes the builds that Nix's post-build-hook has queued. A CI job has a
+//!   pusher of its own;
+//! - the `follow` service keeps the caches' keys in nix.conf current;
+//! - a build is **reserved** if an `attic-node exec` pushes it itself, so that other pushers leave it out;
+//! - with **build-once**, Nix waits for a build that another member is running, and fetches the outputs.
+//!
+//! This example works with every later version. All other items of the crate are internal, and may change.
 //!
 //! ```
 //! use attic_node_cli::nix_conf::{NixConf, Substituter};

@@ -1,4 +1,5 @@
-//! The user's stored logins: named endpoints and tokens of remote nodes, which `NAME:CACHE` refers to.
+//! The user's stored logins. A *login* is the endpoint and token of a remote node, which `attic-node login` stores
+//! under a name. An argument `NAME:CACHE` refers to it.
 //!
 //! **Shape** of `logins.toml`: an optional `default`, and a table `[logins.NAME]` for each login.
 

@@ -1,5 +1,5 @@
-//! Points a command's [`Context`] at the remote node of a *login*: an endpoint and a token that `attic-node login` has
-//! stored under a name. An argument `NAME:CACHE` selects a login, and otherwise the user's default one applies.
+//! Points a command's [`Context`] at the remote node of a login. An argument `NAME:CACHE` selects a login, and
+//! otherwise the user's default one applies.
 
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;

@@ -1,6 +1,5 @@
-//! Error messages suggest commands to run ("hints"). This module works out the program name and the options that such a
-//! command needs to reach the same node as the current one, when it is run by this user and when it is run by root.
-//! The node is that of a stored `attic-node login`, the machine's service, a named endpoint, or one that the user runs.
+//! Works out the program name and the options that a command in a hint needs to reach the same node as the current
+//! command, when it is run by this user and when it is run by root.
 
 use std::env;
 use std::ffi::OsStr;
