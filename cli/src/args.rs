@@ -1,8 +1,4 @@
 //! Command-line definitions for clap. The doc comments are the `--help` text.
-//!
-//! Most submodules define the options of one group of commands. `flags` has the options that commands share, `file` and
-//! `names` parse values, and `help` lays out `--help`. A *keeper* is a cluster member that may write the S3 bucket, and
-//! a *login* is the stored address and token of a remote node.
 
 use std::path::PathBuf;
 use std::time::Duration;

@@ -1,7 +1,4 @@
 //! Dispatches the subcommands. Each module is named after its subcommand, calls the node, and prints the result.
-//!
-//! `for_ci_job` points a command at the node of a CI job that is running on this machine, if there is one, and
-//! `RequiredAccess` says what the command needs of that node. `interruptible` makes Ctrl-C cancel a command.
 
 use crate::args::CliCommand;
 use crate::args::unattended::{CiCommand, QueueCommand};

@@ -1,5 +1,4 @@
 //! Options of the commands that manage the cluster and its S3 bucket. The doc comments are the `--help` text.
-//! A *ticket* is the password with which a machine joins, and a *keeper* is a member that may write the bucket.
 
 use std::path::PathBuf;
 

@@ -1,4 +1,4 @@
-//! Options of `import`, which copies paths from attic (another Nix cache server) or from a file-based binary cache.
+//! Options of `import`, which copies paths from attic or from a file-based binary cache.
 
 use std::num::NonZeroUsize;
 use std::path::PathBuf;

@@ -1,5 +1,5 @@
-//! Options of `login`, and the parsing of `NAME:CACHE` arguments. NAME selects a *login*: the stored address and token
-//! of a remote node. A command's own options keep only the CACHE part, and [`LoginChoice`] extracts NAME for all.
+//! Options of `login`, and the parsing of `NAME:CACHE` arguments, in which NAME selects a login. A command's own
+//! options keep only the CACHE part, and [`LoginChoice`] extracts NAME for all.
 
 use std::env;
 

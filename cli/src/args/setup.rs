@@ -1,5 +1,4 @@
 //! Options of `install`, `uninstall`, `doctor`, `build-once` and `follow`. The doc comments are the `--help` text.
-//! A *ticket* is the password for joining a cluster. `follow` is a service that keeps the keys in nix.conf current.
 
 use std::path::PathBuf;
 

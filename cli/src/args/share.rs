@@ -1,4 +1,4 @@
-//! Options for *sharing*: letting other members of the cluster fetch from this machine's Nix store without a push.
+//! Options for sharing this machine's Nix store with other members.
 
 use clap::{Args, Subcommand};
 

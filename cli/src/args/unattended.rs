@@ -1,5 +1,4 @@
 //! Options of the commands that push builds automatically: `exec`, `ci`, `watch-store`, `hook` and `queue`.
-//! The *queue* is a directory of paths that wait to be pushed. To *reserve* a path keeps other pushers from sending it.
 
 use std::ffi::OsString;
 use std::path::PathBuf;

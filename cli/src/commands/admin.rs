@@ -1,5 +1,5 @@
-//! `admin add`, `admin remove` and `member set`: change the rights of a cluster member.
-//! An *administrator* has the cluster key. A change is `pending` until the member connects and applies it.
+//! `admin add`, `admin remove` and `member set`: change the rights of a cluster member. A change is `pending` until the
+//! member connects and applies it.
 
 use attic_node_core::api::admins::{MemberRightsChange, MemberRightsReply};
 use attic_node_core::api::cluster::is_first_version;

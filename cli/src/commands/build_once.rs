@@ -1,5 +1,5 @@
 //! `build-once on | off | status`: adds a build hook to the system's nix.conf, or removes it. With the hook, Nix waits
-//! for a build that another cluster member is running, and fetches the result. `set` makes the change to nix.conf.
+//! for a build that another cluster member is running, and fetches the result.
 
 use serde_json::json;
 

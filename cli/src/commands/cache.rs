@@ -1,8 +1,4 @@
 //! `cache create | list | info | configure | destroy`: manages a node's caches through its API.
-//!
-//! A *shared* cache exists on all members of the cluster. If its name was taken on this node, it has another name here,
-//! and `founded_as` is the cluster's. Pushes skip paths that are signed by a key in `skip_signed_by`, or by a key whose
-//! name is in `upstream_key_names`, a list that imports from attic fill. A *tenant* is a user outside the team.
 
 use attic_node_core::api::{CacheCreateRequest, CachePatch, CacheView, RetentionPeriod};
 use attic_node_core::config::keys::NIXOS_KEY;

@@ -1,7 +1,6 @@
 //! `ci start` and `ci finish`: make Nix use a cache and push all builds for the duration of one CI job.
 //!
-//! They need no service manager, as jobs often run in containers: a job's state is in files in a [`JobDir`]. `settings`
-//! edits nix.conf, and `identity` gets a token from the CI service. Nix's post-build-hook queues the builds.
+//! They need no service manager, as jobs often run in containers: a job's state is in files in a [`JobDir`].
 
 use std::time::Duration;
 

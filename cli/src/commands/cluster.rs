@@ -1,9 +1,4 @@
-//! `cluster`: creates a cluster, shows it, or rebuilds it from its S3 bucket. `backup` has the other subcommands.
-//!
-//! Each member writes its changes to a signed *log*, in *segments*. The bucket keeps copies of them in *journals*, from
-//! which a rebuild restores the caches. A node whose log has `forked`, as after copying its data, is ignored by all.
-//! An `issuer` is an administrator, a node that has the *cluster key*. A `lasting` membership outlives the certificate
-//! that proves it. `founded_as` is the cluster's name for a cache that is renamed on this node.
+//! `cluster`: creates a cluster, shows it, or rebuilds it from the journals in its S3 bucket.
 
 use attic_node_core::api::cluster::RestoreFromBucketRequest;
 use attic_node_core::api::{ClusterCache, ClusterInitRequest, ClusterView, RenamedCache};

@@ -49,8 +49,8 @@ pub(super) fn run(context: &Context, subcommand: &ConfigCommand) -> Result<()> {
     }
 }
 
-/// Warns of *upstreams* (external caches that the node fetches from) that are configured for a cache which neither the
-/// configuration nor the data directory has. It is no error, because the cache may be created later.
+/// Warns of upstreams that are configured for a cache which neither the configuration nor the data directory has. It is
+/// no error, because the cache may be created later.
 fn warn_of_unknown_caches(ui: &Ui, config: &Config) {
     let data = DataDir::new(&config.data_dir);
     if !data.caches().is_dir() {

@@ -1,8 +1,7 @@
 //! `demo`: starts three nodes on loopback, and shows a push, a crash, a fetch and a removal.
 //!
-//! `node` is the code of each node process, `member` is the demo's handle on one, `packages` makes the paths to push,
-//! and `fetch` downloads them. Every process and file belongs to a value that removes it when dropped. So the demo
-//! cleans up in the same way after a normal end, an error and a signal.
+//! Every process and file belongs to a value that removes it when dropped. So the demo cleans up in the same way after
+//! a normal end, an error and a signal.
 
 use std::fs::Permissions;
 use std::io::{self, IsTerminal};

@@ -1,5 +1,4 @@
 //! `doctor`: parses what is to be checked, a cache or paths, and prints the report that [`crate::doctor`] makes.
-//! `context.viewer()` is a read-only client that also works for a local user without a token.
 
 use std::fs;
 use std::path::Path;

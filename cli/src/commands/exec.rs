@@ -1,8 +1,8 @@
 //! `exec`: runs a command, and pushes each path that the command builds.
 //!
-//! A watcher detects the builds through a post-build-hook or a proxy of Nix's daemon, and adds them to a *run*: a queue
-//! on disk, whose leftovers a later `exec` inherits. The machine's service may push every build to a public cache. So
-//! for a private cache, the `reserver` tells the service of each build that has `begun`, to make it skip that build.
+//! A watcher detects the builds through a post-build-hook or a proxy of Nix's daemon, and adds them to a run, whose
+//! leftovers a later `exec` inherits. The machine's service may push every build to a public cache, so builds for a
+//! private cache are reserved as they begin.
 
 use std::future::pending;
 use std::os::unix::process::ExitStatusExt;

@@ -123,7 +123,7 @@ async fn sync_settings(
 }
 
 /// Sets exactly the caches that the options name. A pattern with `*` matches only the cluster's public caches that do
-/// not belong to a tenant, an outside user who could otherwise run code on this machine.
+/// not belong to a tenant, who could otherwise run code on this machine.
 async fn select_caches(
     changes: ChangeReporter<'_>,
     args: &FollowKeysArgs,

@@ -1,8 +1,7 @@
 //! `gc` and `gc status`: run a garbage collection on the node, or show the results of the last ones.
 //!
-//! A collection *expires* unused paths on all members, *evicts* local copies above the size cap, and frees *packs*, the
-//! files that contain the data. A *keeper*, a member that may write the S3 bucket, also collects the bucket. There,
-//! packs are first *condemned* (marked for deletion), and `stops` lists the reasons why none were.
+//! A collection expires unused paths on all members, evicts local copies above the size cap, and frees packs. A keeper
+//! also collects the bucket.
 
 use attic_node_core::api::inspect::OperationProgress;
 use attic_node_core::api::{ExpiringPaths, GcFailure, GcProgress, GcReply, GcRequest, GcStatus};

@@ -2,9 +2,9 @@
 //!
 //! Nix waits for its hook and stops building if the hook fails, so this command does minimal work and exits with 0.
 //!
-//! With `--gcroots`, the queue is a *run*: the private queue of one `exec` or CI job. Otherwise it is the machine's
-//! queue. If an `exec` for a private cache has set `RESERVED_VARIABLE`, the paths are not added to that queue, but
-//! *reserved*: marked so that the machine's pusher leaves them out. Queued paths get a GC root until they are pushed.
+//! With `--gcroots`, the queue is that of a run. Otherwise it is the machine's queue. If an `exec` for a private cache
+//! has set `RESERVED_VARIABLE`, the paths are reserved instead of being added to that queue. Queued paths get a GC root
+//! until they are pushed.
 
 use std::collections::BTreeSet;
 use std::fs::File;

@@ -1,5 +1,4 @@
 //! `import attic | nix-cache`: reads paths from attic or from a file-based binary cache, and pushes them to a node.
-//! attic is another Nix cache server. `attic` reads its caches, `target` creates their counterparts, `report` counts.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,12 +1,7 @@
 //! `install`: sets up the node as a system service, joins a cluster, and makes Nix use the caches and push builds.
 //!
-//! Each change locks the machine, edits a copy of its [`MachineSetup`] (`desired`), and applies the difference, so the
-//! command can be repeated. `push_hook` is the post-build-hook that queues builds, and `pusher` names the cache to
-//! which a service sends them. `build_hook` makes Nix wait for a member that runs the same build ("build once"). To
-//! *share* is to offer the Nix store to members, and a *ticket* is the password for joining a cluster.
-//!
-//! `rights` and `questions` check and ask before the first change, and `summary` prints the result. `follows` is the
-//! answer to whether Nix should also trust the public caches that the cluster gains later.
+//! Each change applies only the difference to the current [`MachineSetup`], so the command can be repeated. Checks and
+//! questions come before the first change.
 
 use std::env;
 use std::path::{Path, PathBuf};
@@ -351,7 +346,7 @@ fn warn_of_replaceable_program(ui: &Ui) {
     }
 }
 
-/// Warns if builds are pushed to the cache of a tenant, who is somebody outside the team.
+/// Warns if builds are pushed to a tenant's cache.
 async fn warn_of_tenant(ui: &Ui, client: &Client, setup: &MachineSetup) {
     if let Some(cache) = &setup.pusher
         && client.cache(cache).await.is_ok_and(|view| view.tenant)

@@ -1,4 +1,4 @@
-//! `invite`: creates a ticket, the password with which other machines can join the cluster.
+//! `invite`: creates a ticket with which other machines can join the cluster.
 
 use std::collections::BTreeSet;
 

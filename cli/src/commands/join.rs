@@ -1,5 +1,5 @@
-//! `join`: makes the node a member of a cluster, and shows how to use its caches. The *ticket* is the password that
-//! `invite` has printed. A *keyless* ticket grants no signing key, which sharing local builds would need.
+//! `join`: makes the node a member of a cluster, and shows how to use its caches. A keyless ticket grants no signing
+//! key, which sharing local builds would need.
 
 use attic_node_core::api::cluster::is_ticket_keyless;
 use attic_node_core::api::sharing::KEYLESS_BUILDS;
@@ -97,7 +97,7 @@ async fn start_and_join(context: &Context, request: &JoinRequest, args: &JoinArg
     }
 }
 
-/// Reports the join, updates the keys in nix.conf (`refresh`), checks the setup, and asks about sharing the Nix store.
+/// Reports the join, updates the keys in nix.conf, checks the setup, and asks about sharing the Nix store.
 async fn finish_join(
     context: &Context,
     client: &Client,
@@ -142,7 +142,7 @@ async fn show_progress(ui: &Ui, client: &Client, joined: &JoinOutcome) -> Result
 }
 
 async fn show_caches(ui: &Ui, client: &Client, mut caches: Vec<JoinedCache>) -> Result<()> {
-    // The caches of tenants (outside users) are left out, since pasting these lines would make Nix trust them.
+    // Tenants' caches are left out, since pasting these lines would make Nix trust them.
     for view in client.caches().await? {
         caches.retain(|cache| !(view.tenant && cache.name == view.name));
     }

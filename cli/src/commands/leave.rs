@@ -1,5 +1,4 @@
-//! `leave`: takes the node out of its cluster, and updates the caches and their keys in nix.conf (`refresh`).
-//! The *cluster key* makes a node an administrator, and a *ticket* is the password for joining.
+//! `leave`: takes the node out of its cluster, and updates the caches and their keys in nix.conf.
 
 use crate::args::cluster::LeaveArgs;
 use crate::context::Context;

@@ -1,4 +1,4 @@
-//! `login`: stores, lists and removes *logins*: a remote node's address and token, under the NAME of `NAME:CACHE`.
+//! `login`: stores, lists and removes logins.
 
 use std::path::{self, Path};
 

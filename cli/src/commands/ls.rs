@@ -1,7 +1,4 @@
 //! `ls`: lists the paths of a cache, on this node or in the whole cluster.
-//!
-//! A path is *elsewhere* if only other members or the S3 bucket store it, and a view's `copies` says who does. A path's
-//! *lifetime* is its reference count, last use and expiry.
 
 use std::collections::{BTreeMap, BTreeSet};
 

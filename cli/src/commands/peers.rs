@@ -1,8 +1,6 @@
 //! `peers`: lists the other members of the cluster, with their state, health and traffic.
 //!
-//! A peer's `verdict` is its own health report, which only an administrator gets. Members exchange logs of their
-//! changes in *segments*: `behind` counts those that this node is missing, and `lacks` those that the peer is missing.
-//! `strikes` counts a peer's recent bans, and `no_key` marks a writer that gets no signing keys.
+//! Only an administrator gets the peers' own health reports.
 
 use std::collections::BTreeSet;
 

@@ -1,5 +1,4 @@
-//! `pin add | rollback | list | rm`: manages pins, the names that protect a path and its closure from removal.
-//! A pin keeps its last `keep` paths as *revisions*. A *published* pin's path can be read from a URL of the cache.
+//! `pin add | rollback | list | rm`: manages the pins of a cache.
 
 use std::collections::BTreeSet;
 

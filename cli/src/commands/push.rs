@@ -1,8 +1,4 @@
 //! `push`: selects store paths, has the node plan which of them are missing, uploads those, and reports the result.
-//!
-//! `selection` resolves the arguments, `wait` implements `--wait`, and `report` prints. Paths are *safely copied* once
-//! they would survive the loss of this machine, and *durable* once they are in the cluster's S3 bucket. A *server* is a
-//! member that keeps every path, and a *signer* is one that has the cache's signing key.
 
 use std::sync::Arc;
 

@@ -1,7 +1,4 @@
 //! `queue run | flush | list`: pushes or lists the paths that Nix's post-build-hook has queued on disk.
-//!
-//! `script` writes that hook. The pusher skips paths with a *reservation*, which an `exec` command makes for builds
-//! that belong in a private cache. Paths are *safely copied* once they would survive the loss of this machine.
 
 use std::time::{Duration, Instant};
 

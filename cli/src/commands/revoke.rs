@@ -1,6 +1,4 @@
 //! `revoke`: permanently removes a member from the cluster, and tells the user what else must be done.
-//! A *ticket* is a password for joining, and an *open* one admits any number of nodes. The *cluster key* makes a node
-//! an administrator. A revocation is `unheard` while no other member has received it.
 
 use attic_node_core::api::cluster::{LostPath, LostPaths};
 use serde_json::json;

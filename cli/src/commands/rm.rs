@@ -1,5 +1,5 @@
-//! `rm` and `quarantine`: remove paths from a cache. `quarantine` also keeps automatic pushes from restoring them.
-//! It can select paths by who pushed them: a token's *subject* (its holder's name), or a member of the cluster.
+//! `rm` and `quarantine`: remove paths from a cache. `quarantine` also keeps automatic pushes from restoring them. It
+//! can select paths by who pushed them: a token's subject, or a member of the cluster.
 
 use std::collections::BTreeSet;
 

@@ -1,5 +1,4 @@
 //! `s3 check | gc | adopt`: tests the cluster's S3 bucket, collects its garbage, or moves to another bucket.
-//! *Keepers* are the members that may write the bucket. A collection's `stops` say why it marked nothing for deletion.
 
 use attic_node_core::api::bucket::{BucketCheckReport, BucketCheckStep, BucketGcRequest};
 

@@ -1,5 +1,4 @@
 //! `share on | off | pause | resume | status`: controls whether members may fetch from this machine's Nix store.
-//! Only some paths are *offered*. A *missing reference* is a path that an offered build needs, but that is not offered.
 
 use attic_node_core::api::diagnosis::PathOfferStatus;
 use attic_node_core::api::sharing::{ShareChange, ShareState};

@@ -1,5 +1,4 @@
 //! `status`: shows the node's health and activity, once or every two seconds.
-//! `snapshot` fetches the data. `plain` prints it for a pipe, and `summary` for a terminal, fitted by `layout`.
 
 use tokio::time::sleep;
 

@@ -1,4 +1,4 @@
-//! `ticket list | revoke`: lists and withdraws tickets, the passwords with which machines join the cluster.
+//! `ticket list | revoke`: lists and withdraws tickets.
 
 use attic_node_core::api::NodeId;
 use attic_node_core::api::tickets::{TicketRevoke, TicketView, ticket_id};

@@ -1,5 +1,5 @@
-//! `token create | exchange | inspect | list | revoke`: manages the access tokens of clients.
-//! `exchange` trades an OpenID Connect token for one of the node's. A token's *subject* is the name of its holder.
+//! `token create | exchange | inspect | list | revoke`: manages the access tokens of clients. `exchange` trades an
+//! OpenID Connect token for one of the node's.
 
 use std::collections::BTreeSet;
 use std::path::Path;

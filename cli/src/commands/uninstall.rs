@@ -1,7 +1,6 @@
 //! `uninstall`: undoes `install`. It restores Nix's settings, leaves the cluster, and removes the service.
 //!
-//! Each change locks the machine, edits a copy of its setup (`desired`), and applies the difference. The *cluster key*
-//! makes a node an administrator (`issuer`). The last node that has it stays in the cluster, unless it is purged.
+//! The last node that has the cluster key stays in the cluster, unless it is purged.
 
 use std::path::Path;
 
@@ -138,7 +137,6 @@ async fn confirm(service: &Context, args: &UninstallArgs) -> Result<()> {
     ui.confirm(args.confirm, questions.join("\n"))
 }
 
-/// Whether this node is the cluster's only administrator.
 async fn is_last_admin(client: &Client, cluster: &ClusterView) -> bool {
     let status = client.recent_status().await.ok();
     let brief = status.and_then(|status| status.cluster);

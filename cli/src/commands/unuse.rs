@@ -1,6 +1,4 @@
-//! `unuse`: undoes `use`, so that Nix no longer substitutes from a cache. It locks the user's or the system's nix.conf,
-//! edits a copy (`desired`) of the *setup*, and applies the difference. The setup is what attic-node has configured for
-//! Nix: the caches' lines in nix.conf, and the *tokens* in netrc files with which Nix reads private caches.
+//! `unuse`: undoes `use`, so that Nix no longer substitutes from a cache.
 
 use std::path::Path;
 

@@ -1,5 +1,5 @@
-//! `upgraded`, which the Debian package runs as root after it has replaced an older version or a copied program.
-//! It edits a copy of the machine's setup (`desired`), and applies the difference. Work left to a person is a warning.
+//! `upgraded`, which the Debian package runs as root after it has replaced an older version or a copied program. Work
+//! left to a person is a warning.
 
 use crate::context::Context;
 use crate::exit::{CliError, Result};

@@ -1,7 +1,7 @@
 //! `use`: makes the local Nix substitute from a cache, and checks that it does.
 //!
-//! It edits the user's nix.conf, or with `--system` the system's. A *managed* or *generated* nix.conf, as on NixOS,
-//! cannot be edited. A private cache also needs a token in Nix's netrc file, which can be stored even then.
+//! It edits the user's nix.conf, or with `--system` the system's. A generated nix.conf, as on NixOS, cannot be edited.
+//! A private cache also needs a token in Nix's netrc file, which can be stored even then.
 
 use std::path::{Path, PathBuf};
 
@@ -202,8 +202,8 @@ impl NixConfTarget {
     }
 }
 
-/// Adds the lines and the token to a copy of the machine's setup (`desired`), and applies the difference. Changes
-/// nothing if a private cache gets no token for Nix. `as_root` is the sudo command for hints.
+/// Adds the lines and the token to the machine's setup. Changes nothing if a private cache gets no token for Nix.
+/// `as_root` is the sudo command for hints.
 async fn add_cache(
     changes: ChangeReporter<'_>,
     client: &Client,

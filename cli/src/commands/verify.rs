@@ -1,5 +1,4 @@
 //! `verify`: reads all stored data and checks its hashes, and optionally repairs the damage.
-//! The node stores its data as *records* in *pack* files. Its index of them can be rebuilt by reading the packs.
 
 use attic_node_core::api::{VerifyReply, VerifyRequest};
 use attic_node_core::config::Config;

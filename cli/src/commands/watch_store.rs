@@ -1,7 +1,7 @@
 //! `watch-store`: watches the local Nix store's directory, and pushes new paths in batches as they become valid.
 //!
-//! A path is noticed when Nix removes its lock file, and then waits in a *backlog*, as do failed paths until their
-//! retry. A path is *held back* there if it is private, was removed from the cache as bad, or needs such a path.
+//! A path is noticed when Nix removes its lock file, and then waits in a backlog, as do failed paths until their retry.
+//! It is held back there if it is private or quarantined, or needs such a path.
 
 use std::future::pending;
 use std::io;
@@ -302,7 +302,7 @@ async fn metrics_due(metrics: &mut Option<MetricsFileWriter>) {
 
 const NOT_LOCAL: &str =
     "Nix's store has no directory on this machine to watch: name a local one with --store";
-/// Idle time that ends a burst, as in the `watch-store` of attic, the cache server that this program can replace.
+/// Idle time that ends a burst, as in attic's `watch-store`.
 const IDLE_MAX: Duration = Duration::from_secs(2);
 const BURST_MAX: Duration = Duration::from_secs(10);
 /// Backlog limit, about 10 MiB. Further paths are found by scanning the store once the backlog has shrunk.

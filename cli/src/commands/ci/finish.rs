@@ -1,8 +1,4 @@
 //! `ci finish`, which pushes a job's last builds and undoes `ci start`. Also cleans up failed and killed jobs.
-//!
-//! A job pushes either to a remote node or to a temporary node of its own, which has joined the cluster. Its state is
-//! on disk: `job.run()` is the queue of its builds, and `job.pusher()` and `job.node()` are its background processes.
-//! `job.mark` is the state of Nix's database at its start, and `job.identity` tells it from other jobs on the machine.
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -190,7 +186,7 @@ async fn wait_for_member(ui: &Ui, client: &Client, deadline: Instant) -> Result<
     Ok(())
 }
 
-/// Leaves the cluster, and fails if paths or realisations (Nix's records of content-addressed builds) are left behind.
+/// Leaves the cluster, and fails if paths or realisations are left behind.
 async fn leave_cluster(ui: &Ui, client: &Client) -> Result<()> {
     let name = client.cluster().await?.name;
     let reply = client.leave(false).await?;

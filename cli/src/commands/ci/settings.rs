@@ -1,7 +1,7 @@
 //! Adds a CI job's substituters, token and post-build-hook to Nix's settings, and removes them afterwards.
 //!
-//! Both directions lock out other commands, edit a description of the machine's setup (`desired`), and apply it. That
-//! fails with `LeftToOperator` if a person must do the rest, such as restarting a Nix daemon that was started by hand.
+//! Both directions lock out other commands. They fail with `LeftToOperator` if a person must do the rest, such as
+//! restarting a Nix daemon that was started by hand.
 
 use std::os::unix::fs::MetadataExt;
 use std::{env, fs};
@@ -66,7 +66,7 @@ pub(super) struct JobPullCache {
 
 /// Makes Nix fetch from `caches`, with the token of `client` for private ones, and queue its builds for the job's push.
 /// If the job pushes to a private cache while the machine pushes all builds to another (`other_pusher`), the builds
-/// could leak there. The job's hook is then *exclusive*: it tells the machine's own hook to skip them.
+/// could leak there. The job's hook is then exclusive: it tells the machine's own hook to skip them.
 pub(super) fn add(
     ui: &Ui,
     job: &CiJob,
@@ -138,8 +138,8 @@ pub(super) fn remove(ui: &Ui, job: &CiJob) -> Result<()> {
     let mut desired = machine.setup();
     desired.end_job();
     if job.mark.is_none() {
-        // Only an older release saves a job without `mark` (a checkpoint of the Nix store). It wrote the job's cache,
-        // hook and token as the machine's own settings, which `end_job` does not remove.
+        // Only an older release saves a job without `mark`. It wrote the job's cache, hook and token as the machine's
+        // own settings, which `end_job` does not remove.
         desired.unuse_cache(&job.cache, url);
         desired.push_hook = HookState::default();
         let data_dir = job.global_args().data_dir;

@@ -1,8 +1,7 @@
 //! `ci start`: connects a CI job to a cluster or a node, points Nix at the cache, and starts the background pusher.
 //!
-//! With a *ticket* (a password for joining), the job starts a temporary node in the cluster. With an *endpoint*, it
-//! uses that remote node. Its *run* is the on-disk queue of its builds, and its *mark* is the state of Nix's database
-//! at its start, by which later builds are recognised. A machine has at most one job at a time.
+//! With a ticket, the job starts a temporary node in the cluster. With an endpoint, it uses that remote node. A machine
+//! has at most one job at a time.
 
 use std::iter::once;
 use std::{env, fs};

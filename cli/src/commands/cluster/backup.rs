@@ -1,5 +1,5 @@
-//! `cluster backup | restore | refound`: saves and restores the cluster key, or replaces it after a theft.
-//! That key makes a node an administrator. As the caches' keys may change, `refresh` then updates them in nix.conf.
+//! `cluster backup | restore | refound`: saves and restores the cluster key, or replaces it after a theft. As the
+//! caches' keys may change, they are then updated in nix.conf.
 
 use std::path::Path;
 

@@ -1,5 +1,5 @@
-//! `exec` runs a command and pushes its builds. If they are for a private cache, this module *reserves* them, so that
-//! the machine's service, which may push every build to a public cache, leaves them out.
+//! Reserves the builds that `exec` pushes to a private cache, so that the machine's service, which may push every build
+//! to a public cache, leaves them out.
 //!
 //! If Nix builds in the command's own process, the service's post-build-hook sees the reservation in its environment.
 //! Under a Nix daemon it cannot, so the service's node is told of each build as it begins.

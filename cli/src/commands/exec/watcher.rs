@@ -1,8 +1,8 @@
 //! Detects the builds of the command that `exec` runs, and no others, and queues them for pushing.
 //!
 //! If Nix builds in the command's own process, it gets a post-build-hook through the environment. Otherwise the command
-//! reaches the Nix daemon through a proxy socket, which observes the builds. They go into the *run*, the on-disk queue
-//! of this `exec`. They are also *reserved* with any CI job on the machine, so that the job does not push them.
+//! reaches the Nix daemon through a proxy socket, which observes the builds. They are queued in the run, and also
+//! reserved with any CI job on the machine, so that the job does not push them.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;

@@ -1,5 +1,4 @@
-//! `import attic`: reads the database and storage of attic, another Nix cache server, and imports its caches with their
-//! keys, settings and paths. `prepare` creates the node's cache, or checks that an existing one is suitable.
+//! `import attic`: imports the caches of an attic server, with their keys, settings and paths.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

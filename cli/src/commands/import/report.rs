@@ -1,4 +1,4 @@
-//! Counts and prints what `import` has done while it copies paths from another binary cache into the node's caches.
+//! Counts and prints what `import` has done.
 
 use attic_store::{CacheName, PathInfo};
 use serde_json::json;

@@ -1,5 +1,5 @@
-//! Prepares the node's cache into which a cache of attic (another Nix cache server) is imported, without making any
-//! path readable to more people. The cache gets attic's signing key if possible, so that clients go on trusting it.
+//! Prepares the node's cache into which a cache of attic is imported, without making any path readable to more people.
+//! The cache gets attic's signing key if possible, so that clients go on trusting it.
 
 use attic_node_core::api::{
     CacheCreateRequest, CachePatch, CacheView, ErrorKind, KeyImport, PeerState, RetentionPeriod,

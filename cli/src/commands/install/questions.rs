@@ -1,5 +1,5 @@
 //! The questions of `install`: whether to share the Nix store with the cluster's members, and whether Nix should trust
-//! caches that are added later (`follows`). They come before the first change, so Ctrl-C leaves nothing behind.
+//! caches that are added later. They come before the first change, so Ctrl-C leaves nothing behind.
 
 use attic_node_core::api::sharing::StoreOfferStatus;
 use attic_node_core::config::data_dir::DataDir;

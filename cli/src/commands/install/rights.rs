@@ -1,5 +1,5 @@
 //! Predicts, before the node has started or joined, whether it may write the caches that `install` is to push to. The
-//! rights come from the *ticket* (the password for joining a cluster), or from a node that is running already.
+//! rights come from the ticket, or from a node that is running already.
 
 use attic_node_core::api::cluster::{is_ticket_keyless, ticket_may_write, ticket_write_patterns};
 use attic_node_core::api::sharing::KEYLESS_BUILDS;

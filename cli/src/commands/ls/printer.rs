@@ -1,5 +1,4 @@
 //! Prints the paths that `ls` lists: as names, as JSON, in columns, or with details that fit a terminal.
-//! *Holders* are the members that store a path.
 
 use attic_node_core::api::PathView;
 use attic_node_core::api::inspect::{LifetimeSummary, LifetimesByPath, PathExpiry};

@@ -1,5 +1,4 @@
-//! Prints what `push` is going to do, and what it has done. The node's plan gives each path a [`SendDecision`]. An
-//! *upstream* path is skipped because another cache, such as cache.nixos.org, has signed it.
+//! Prints what `push` is going to do, and what it has done.
 
 use attic_store::cache_name::CacheName;
 use attic_store::narinfo::PathInfo;

@@ -1,5 +1,5 @@
-//! The waits of `push`. Before the upload, a node without the cache's signing key waits for a *signer*, a member that
-//! has it. Afterwards, `--wait` waits until the paths are copied to other members, or are *durable*: in the S3 bucket.
+//! The waits of `push`. Before the upload, a node without the cache's signing key waits for a member that has it.
+//! Afterwards, `--wait` waits until the paths are copied to other members, or are durable.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

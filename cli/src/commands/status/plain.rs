@@ -1,9 +1,4 @@
 //! The output of `status` for a pipe: one line for each field. Scripts rely on these lines.
-//!
-//! `own_builds` would be lost with this machine, and `stayed_builds` were kept from pushes by `--packages-only`. A path
-//! is *durable* once a *keeper*, a member that may write the S3 bucket, has put it there. *Copies* are a path's
-//! replicas on members, and an *upstream* is an external cache that the node fetches from. A *delta* is a NAR that was
-//! sent as its difference from an older one. The *certificate* proves this node's membership in the cluster.
 
 use attic_node_core::api::bucket::BucketView;
 use attic_node_core::api::inspect::{Problem, Severity};

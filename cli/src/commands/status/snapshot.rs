@@ -20,7 +20,7 @@ pub(super) struct StatusSnapshot {
     pub(super) status: NodeStatus,
     /// A dry run of the next garbage collection; `None` if it took too long.
     next_collection: Option<GcReply>,
-    /// Whether the node refuses the dry run, as it does to a guest, a local user without a token.
+    /// Whether the node refuses the dry run, as it does to a guest.
     #[serde(skip)]
     is_guest: bool,
     #[serde(skip)]

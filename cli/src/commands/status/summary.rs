@@ -1,7 +1,4 @@
 //! The output of `status` for a terminal: a headline, the problems, and the fields, with the most important first.
-//!
-//! `own_builds` would be lost with this machine, and `stayed_builds` were kept from pushes by `--packages-only`. A path
-//! is *durable* once it is in the cluster's S3 bucket, and an *upstream* is an external cache that the node reads.
 
 use attic_node_core::api::inspect::{Problem, Severity};
 use attic_node_core::api::sharing::ShareState;
