@@ -1,8 +1,7 @@
 //! Nix's `build-hook`, which Nix consults before each build: postpones a build while another cluster member runs it.
 //!
 //! A hook that crashes or hangs fails every build. So the main thread only speaks Nix's `protocol`, passes requests to
-//! Nix's own hook for remote builders (`relay`), and queries the `adviser` with a time limit (`adviser_thread`). The
-//! adviser talks to the node, tracks local builds (`running`, `slots`), and downloads members' results (`fetch`).
+//! Nix's own hook for remote builders (`relay`), and queries the `adviser` with a time limit (`adviser_thread`).
 //!
 //! A wrapper script runs this program as `build-hook ID HOOK… VERBOSITY`, where ID is Nix's process id and HOOK is the
 //! command of Nix's own hook.
@@ -91,8 +90,8 @@ struct HookSession {
 }
 
 impl HookSession {
-    /// Decides the reply. Remote builders are tried before a local build. Only a local build is claimed (announced to
-    /// the cluster as running here): a remote builder may be a member, which would then wait for this machine.
+    /// Decides the reply. Remote builders are tried before a local build. Only a local build is claimed: a remote
+    /// builder may be a member, which would then wait for this machine.
     fn reply(
         &mut self,
         request: &HookRequest,

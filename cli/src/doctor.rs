@@ -1,10 +1,4 @@
-//! Checks of the node and of Nix's settings that find out why Nix does not use a cache. Each yields [`Problem`]s, made
-//! by `Severity::of(title, detail, hint)`. `about` is the node's description of itself, as far as the caller may see
-//! it. A *tenant* is somebody outside the team who has caches on the node. A *shared* cache belongs to the cluster.
-//! `is_from_module` means that the NixOS or nix-darwin module set the service up, so that commands cannot change it.
-//!
-//! `report` runs all checks. `nix`, `in_use`, `overrides`, `priority` and `settings` examine Nix's settings, `machine`
-//! the host, and `build_once` the build hook. `path` explains one path, using `history`, `nix_plan` and `shell`.
+//! Checks of the node and of Nix's settings that find out why Nix does not use a cache. Each yields [`Problem`]s.
 
 use std::collections::BTreeSet;
 use std::fs::File;

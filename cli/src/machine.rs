@@ -8,11 +8,6 @@
 //!
 //! The files are the only state. So a second run plans nothing, and a run that was killed is finished by the next. A
 //! line that something else has removed stays out until `install` restores it from its saved copy of the lines.
-//!
-//! - Observing: `system_state`, `daemon`, `service`, `service_manager`, `data` (the data directory) and `proxy`.
-//! - nix.conf: `conf` finds it; `caches`, `blocks`, `allowed_users`, `offline`, `hook` and `build_hook` add lines.
-//! - Tokens for private caches: `token`, `netrc` and `netrc_file`. The services' files: `unit` and `config_text`.
-//! - Applying: `step` lists the actions, `changes` prints them, and `lock` keeps other commands out.
 
 use attic_node_core::api::RenamedCache;
 use rustix::process::geteuid;

@@ -1,8 +1,6 @@
 //! Queries the local Nix: resolves arguments to store paths and computes closures.
 //!
-//! Uses Nix's command line (`program`, `path_info`, `settings`), or its database where that is faster or tells more
-//! (`database`, `built`, `realisations`). Only `installable` fetches or builds. `store_location` finds the store, and
-//! `roots` protects paths from collection. `daemon_proxy`, `build_log` and `build_time` observe builds.
+//! Uses Nix's command line, or its database where that is faster or tells more. Only `installable` fetches or builds.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;

@@ -14,7 +14,7 @@
 //!
 //! `extra-` settings add to earlier values, so the rest of the file is unchanged. The begin marker records the block's
 //! *adjustment*: whether a final line break had to be added, or the file created. Lines that a person writes into a
-//! block are *foreign*, and move below it when it changes. `block` parses blocks, and `substituter` compares URLs.
+//! block are *foreign*, and move below it when it changes.
 
 use attic_node_core::config::nix_conf::syntax::{NixConfLine, lines};
 use attic_store::cache_name::CacheName;

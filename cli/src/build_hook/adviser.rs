@@ -1,8 +1,7 @@
 //! The part of Nix's build hook that decides whether to build a derivation or to wait for a member that builds it.
 //!
-//! It requests advice from the local node, *claims* builds (tells the cluster that they run here), and fetches the
-//! outputs that members offer. A *slot* is one of Nix's `max-jobs`. This code has its own thread, so it may block and
-//! fail. Of Nix's settings, the node learns only which of its caches Nix uses.
+//! It requests advice from the local node, claims builds, and fetches the outputs that members offer. This code has its
+//! own thread, so it may block and fail. Of Nix's settings, the node learns only which of its caches Nix uses.
 
 use std::collections::BTreeMap;
 use std::fs;

@@ -1,5 +1,4 @@
 //! Runs the adviser of Nix's build hook on its own thread, so that a hang or panic in it cannot block Nix.
-//! The adviser queries the node whether a build should wait for a cluster member that is running the same build.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

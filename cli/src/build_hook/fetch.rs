@@ -1,5 +1,5 @@
 //! Lets Nix's build hook fetch the outputs that another cluster member has built, by running a second Nix, which checks
-//! their signatures. The local node names the available outputs and their cache in an *offer*, [`OfferedOutputs`].
+//! their signatures.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::{Child, Stdio};

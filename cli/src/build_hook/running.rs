@@ -27,7 +27,7 @@ struct RunningBuild {
     is_claimed: bool,
 }
 
-/// When a build is claimed, which tells the other members that it runs here.
+/// When a build is claimed.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum ClaimTrigger {
     /// Before it starts, so that no other member starts it too.

@@ -1,5 +1,5 @@
-//! Checks for `build-once`, which sets a build hook that makes Nix wait while another member runs the same build.
-//! Nix must call the hook, and this machine must share or push its builds, or the others have nothing to wait for.
+//! Checks for `build-once`. Nix must call the hook, and this machine must share or push its builds, or the others have
+//! nothing to wait for.
 
 use std::path::Path;
 

@@ -26,7 +26,7 @@ pub(super) fn push_lines(served: &ServedPath) -> Vec<String> {
     lines
 }
 
-/// For each cache that the user may list: the members that store a path (its *holders*), and what keeps it from expiry.
+/// For each cache that the user may list: the holders of a path, and what keeps it from expiry.
 pub(super) async fn retention_lines(
     viewer: &Client,
     caches: &[&CacheView],
@@ -77,7 +77,6 @@ pub(super) fn removed_problem(what: &str, expired: Option<bool>) -> Problem {
     Error.of(format!("The cache had {what}, but {cause}"), "", hint)
 }
 
-/// A quarantine removes a path as bad, and keeps automatic pushes from bringing it back.
 pub(super) fn quarantined_problem(path: &StorePath) -> Problem {
     Error.of(
         format!("{} was removed from the cache by a quarantine", path.name()),

@@ -1,5 +1,4 @@
 //! The checks of `doctor` for this machine: proxy variables, free space in the Nix store, and the service's setup.
-//! *The service* is the node that `install` has set up, or that *the module* for NixOS or nix-darwin has.
 
 use std::env;
 

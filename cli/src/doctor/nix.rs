@@ -1,5 +1,4 @@
 //! The checks of `doctor` for this machine's Nix: its version, its settings, and a real substitution.
-//! "The module" is this project's NixOS or nix-darwin module. A `Substituter` lists a cache's current key first.
 
 use std::fs::File;
 use std::io::Read;

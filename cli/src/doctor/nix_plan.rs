@@ -1,6 +1,5 @@
-//! For `doctor PATH`: compares Nix's dry run, and the narinfos that Nix has cached, with what the node serves.
-//! Nix caches both hits and misses, so it may build a path that the node has by now, or hold on to an old narinfo.
-//! `is_netrc_ignored_by_daemon` tests whether the daemon distrusts this user: only trusted users may set `netrc-file`.
+//! For `doctor PATH`: compares Nix's dry run, and the narinfos that Nix has cached, with what the node serves. Nix
+//! caches both hits and misses, so it may build a path that the node has by now, or hold on to an old narinfo.
 
 use std::collections::BTreeSet;
 use std::path::Path;

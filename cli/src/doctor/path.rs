@@ -1,10 +1,10 @@
 //! `doctor PATH`: finds out why Nix would build a path instead of fetching it from the node.
 //!
-//! The node *serves* a path if Nix can fetch it there. The path was either pushed, or a member of the cluster *offers*
-//! it straight from its Nix store. A store that has a path but does not offer it *withholds* it. Each cache returns a
-//! [`PathDiagnosis`], with the offers of the node's machine (`own_store`) and of the other members (`stores`).
+//! A path that the node serves was either pushed, or is offered by a member straight from its Nix store. A store that
+//! has a path but does not offer it *withholds* it. Each cache returns a [`PathDiagnosis`], with the offers of the
+//! node's machine and of the other members.
 //!
-//! Fetching a path or its narinfo *renews* it, which delays its expiry, so `--dry-run` fetches neither.
+//! Fetching a path or its narinfo renews it, which delays its expiry, so `--dry-run` fetches neither.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -39,7 +39,7 @@ use crate::nix::{LocalPath, LocalStore, QueryExtent};
 use crate::path_filter::{explain, explain_no_package};
 use crate::show::own_builds;
 
-/// Explains one path. `client` reaches the node as Nix does. `viewer` gets diagnoses, as a *guest* if it has no token.
+/// Explains one path. `client` reaches the node as Nix does. `viewer` gets diagnoses, as a guest if it has no token.
 /// `shell` says how the user runs this program, for the commands in hints. `settings` are those of the local Nix.
 pub(crate) struct PathDiagnoser<'a> {
     pub(crate) shell: &'a ShellContext,
@@ -77,7 +77,7 @@ impl RequestedPath {
 }
 
 impl<'a> PathDiagnoser<'a> {
-    /// Returns the *findings* (lines printed as passed checks) and problems for all paths that `requested` stands for.
+    /// Returns the passed checks and the problems for all paths that `requested` stands for.
     pub(crate) async fn explain_all(
         &self,
         requested: &RequestedPath,
@@ -131,8 +131,8 @@ impl<'a> PathDiagnoser<'a> {
         Ok((findings, problems))
     }
 
-    /// Reports a local build that is not safely copied yet. It is once the S3 bucket or a *server* (a member that
-    /// keeps every path) has its closure. If there is no other server, any other member will do.
+    /// Reports a local build that is not safely copied yet. It is once the S3 bucket or a server has its closure. If
+    /// there is no other server, any other member will do.
     async fn check_only_here(&self, path: &StorePath, severity: Severity) -> Option<Problem> {
         if !is_here(path) || !self.client.is_on_this_machine() {
             return None;
@@ -188,7 +188,7 @@ impl<'a> PathDiagnoser<'a> {
         let mut derivation = derivation_of(subject);
         let (cache, served) = match self.find_serving_cache(path).await? {
             Ok(found) => found,
-            // A quarantine has removed the path as bad. Any advice on how to get it offered would undo that.
+            // Any advice on how to get a quarantined path offered would undo the quarantine.
             Err(diagnoses) if diagnoses.iter().any(|diagnosis| diagnosis.quarantined) => {
                 return Ok((Vec::new(), vec![history::quarantined_problem(path)]));
             }
@@ -333,7 +333,7 @@ impl<'a> PathDiagnoser<'a> {
                 None => diagnoses.push(diagnosis),
             }
         }
-        // A local user without a token is not told that the store has the path, so the local files have to show that.
+        // A guest is not told that the store has the path, so the local files have to show that.
         if is_here(path) && self.is_guest_of_unshared_store().await {
             for diagnosis in &mut diagnoses {
                 diagnosis.own_store = PathOfferStatus::NotShared;
@@ -396,8 +396,8 @@ impl<'a> PathDiagnoser<'a> {
         ))
     }
 
-    /// A notice if `--packages-only` keeps a build out of automatic pushes. That option sends only *packages* (builds
-    /// from source code) and what they refer to, so a dotfile or a system stays on this machine.
+    /// A notice if `--packages-only` keeps a build out of automatic pushes. That option sends only packages and what
+    /// they refer to, so a dotfile or a system stays on this machine.
     fn check_packages_only(
         &self,
         path: &StorePath,
@@ -718,7 +718,6 @@ fn causes(what: &str, diagnoses: &[PathDiagnosis]) -> Vec<Problem> {
                 offer => withheld_by_member(member, what, offer),
             });
         }
-        // A *holder* is a member that stores a pushed copy.
         if !diagnosis.unreachable_holders.is_empty() {
             found.push(Error.of(
                 format!("The members that have {what} are out of reach"),

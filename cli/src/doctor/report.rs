@@ -1,6 +1,4 @@
 //! Runs the checks of `doctor`, and collects and prints their results. `install` ends with the same report.
-//! A *tenant* is a remote user outside the team, who has caches on the node but cannot change its setup. `about` is the
-//! node's description of itself, `viewer` is a read-only client, and `shell` fits the commands in hints to this user.
 
 use attic_node_core::api::CacheView;
 use attic_node_core::api::command_hints::{NodeLocation, ShellContext};
@@ -168,8 +166,8 @@ impl DoctorReport {
         Ok(report)
     }
 
-    /// The build hook makes Nix wait for a build that another member is running, instead of repeating it. This checks,
-    /// if the node responds, that a machine with the hook also lets the others have its own builds.
+    /// Checks, if the node responds, that a machine with the build hook also lets the other members have its own
+    /// builds.
     pub(crate) async fn check_publishing(&mut self, viewer: &Client) {
         if !self.passed.is_empty() && viewer.is_on_this_machine() && build_hook::is_on() {
             self.problems

@@ -10,7 +10,7 @@ use crate::machine::step::SetupStep;
 use crate::machine::{home, pending_key_updates, service};
 
 /// Returns one problem for each file whose keys would change, with the command that updates it. The files are that of
-/// the `follow` service, which keeps keys current on NixOS and nix-darwin, the system's nix.conf, and the user's.
+/// the `follow` service, the system's nix.conf, and the user's.
 pub(crate) fn check_keys_current(node: &NodeCaches) -> Vec<Problem> {
     let mut scopes = vec![
         ConfScope::Included(FOLLOWED_FILE.into()),

@@ -1,6 +1,6 @@
 //! For `doctor PATH`: recognises builds that automatic pushes leave out, since they may contain secrets. These are
-//! development shells and, with `--packages-only`, all builds that are not packages. A *package* is built from source
-//! code, unlike a dotfile, a wrapper or a system (`OtherBuild`). The functions block on the disk or on Nix.
+//! development shells and, with `--packages-only`, all builds that are not packages. The functions block on the disk or
+//! on Nix.
 
 use std::collections::BTreeSet;
 

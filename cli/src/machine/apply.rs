@@ -1,5 +1,4 @@
 //! Executes the steps that `plan` has produced: writes files, controls services, and restarts the Nix daemon.
-//! `changes.step` and `minor_step` print a step, and return false in a dry run, where it must not be taken.
 
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
@@ -212,7 +211,7 @@ impl StepRunner<'_> {
     }
 }
 
-/// Saves the key that administers the cluster, or the backup that includes it, before a purge, as `debian/postrm` does.
+/// Saves the cluster key, or the backup that includes it, before a purge, as `debian/postrm` does.
 pub(crate) fn save_cluster_key(changes: ChangeReporter) -> Result<()> {
     let read = |name| fs::read(data_dir().join("cluster").join(name));
     let Ok(key) = read("cluster.key") else {

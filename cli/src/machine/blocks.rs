@@ -1,5 +1,4 @@
 //! Reads and writes our general blocks in nix.conf: default settings, a CI job's caches, and a replaced link.
-//! A *block* is a group of lines between two marker comments, by which this program can later remove them.
 
 use std::path::{Path, PathBuf};
 
@@ -9,7 +8,7 @@ use crate::machine::offline;
 use crate::nix_conf::{KEYS_SETTING, NixConf, SettingsBlockKind, Substituter, URLS_SETTING};
 
 /// Writes our default settings (a short time for which Nix remembers a miss), which stay as long as any cache does.
-/// `is_offline` also empties `substituters`, since the node (the cache server) then queries cache.nixos.org for Nix.
+/// `is_offline` also empties `substituters`, since the node then queries cache.nixos.org for Nix.
 pub(super) fn set_defaults(conf: &mut NixConf, is_offline: bool) {
     conf.set_settings(&OLD_DEFAULTS, None);
     let has_caches = !conf.caches().is_empty();

@@ -1,5 +1,4 @@
 //! Works out how this machine's Nix can be made to call the build hook of `build-once`, and whether it does.
-//! That hook makes Nix wait while another machine of the cluster runs the same build, or else relays to Nix's own hook.
 
 use std::fs;
 use std::path::{Path, PathBuf};

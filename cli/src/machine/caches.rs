@@ -1,6 +1,5 @@
-//! A node's caches with their URLs and keys, and how a machine's Nix settings are updated to match them.
-//! A *node* is a cache server, and a *shared* cache is common to all nodes of its cluster. The methods only edit a
-//! [`MachineSetup`], the desired contents of nix.conf, which the caller then applies.
+//! A node's caches with their URLs and keys, and how a machine's Nix settings are updated to match them. The methods
+//! only edit a [`MachineSetup`], which the caller then applies.
 
 use std::io::ErrorKind;
 use std::net::{SocketAddr, TcpStream, UdpSocket};
@@ -37,7 +36,6 @@ pub(crate) struct NodeCache {
     pub(crate) substituter: Substituter,
     pub(crate) is_public: bool,
     pub(crate) is_shared: bool,
-    /// Whether the cache belongs to a tenant: somebody outside the team who has caches on the node.
     pub(super) is_tenant_cache: bool,
     pub(super) store_dir: String,
     /// All former signing keys, even those that are still valid. The cache's lines in nix.conf are recognised by them.

@@ -31,7 +31,7 @@ impl ChangeReporter<'_> {
         Ok(ChangeReporter { ui, dry_run })
     }
 
-    /// Prints a step, and returns whether to take it.
+    /// Prints a step, and returns whether to take it, which is false in a dry run.
     pub(crate) fn step(self, step: impl Display) -> bool {
         let mark = if self.dry_run { "would" } else { "⚙️" };
         self.ui.note(format_args!("{mark} {step}"));

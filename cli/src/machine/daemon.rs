@@ -143,7 +143,7 @@ fn is_building() -> bool {
 }
 
 /// Waits until no Nix command is running, and returns whether that happened. It gives up at once during a build, and
-/// otherwise after 12 seconds, which covers the time for which our own cache server stays connected to the daemon.
+/// otherwise after 12 seconds, which covers the time for which the node stays connected to the daemon.
 ///
 /// **Source**: every process that has the store open shares `big-lock`; see `local-store.cc` of Nix.
 pub(super) fn await_no_commands(changes: ChangeReporter) -> bool {

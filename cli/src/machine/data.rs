@@ -1,5 +1,5 @@
-//! Inspects, creates and removes the data directory of the system service that runs the *node* (the cache server).
-//! It has the node's identity key and cached paths. The operator may move it out of the service's home, `DATA_DIR`.
+//! Inspects, creates and removes the service's data directory, which has the node's identity key and cached paths. The
+//! operator may move it out of the service's home, `DATA_DIR`.
 
 use std::fs::{self, Permissions};
 use std::io;

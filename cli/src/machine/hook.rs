@@ -1,8 +1,7 @@
 //! Generates and recognises the hook scripts that Nix runs around a build, and the lines of nix.conf that name them.
 //!
-//! Our post-build-hook adds each build to a *queue*, a directory from which another process pushes. `install --push`
-//! sets one up for the machine. A *run* is one CI job or `attic-node exec`, which runs a command and pushes its builds.
-//! It has a hook and a queue of its own, and may *reserve* its builds, so that the machine's queue does not push them.
+//! Our post-build-hook adds each build to a push queue. `install --push` sets one up for the machine. A run has a hook
+//! and a queue of its own, and may reserve its builds, so that the machine's queue does not push them.
 
 use std::fs::{self, Permissions};
 use std::io;

@@ -29,7 +29,7 @@ pub(crate) fn start_rotating() {
     });
 }
 
-/// The log of the `follow` service, which updates Nix's keys, and its rotated copy. Other logs are in [`DATA_DIR`].
+/// The log of the `follow` service and its rotated copy. Other logs are in [`DATA_DIR`].
 pub(super) fn follower_logs() -> [PathBuf; 2] {
     [FOLLOWER_LOG.into(), rotated_path(FOLLOWER_LOG.as_ref())]
 }

@@ -1,5 +1,5 @@
 //! Chooses the netrc file through which Nix gets a token for private caches, and registers that file if necessary with
-//! Determinate Nix, a distribution of Nix that generates its own netrc.
+//! Determinate Nix, which generates its own netrc.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -46,6 +46,6 @@ impl NewCachePolicy {
     }
 }
 
-/// This is outside the cache server's data directory, so that the unprivileged server cannot change the answer.
+/// This is outside the node's data directory, so that the unprivileged node cannot change the answer.
 pub(super) const DIR: &str = "/var/lib/attic-node-follow";
 pub(super) const FILE: &str = "/var/lib/attic-node-follow/new-caches";

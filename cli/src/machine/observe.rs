@@ -1,8 +1,7 @@
 //! Takes a snapshot of a machine's files and system state, and derives its current [`MachineSetup`] from that.
 //!
 //! [`RECORD`] is a saved copy of our lines in nix.conf. A cache or hook that is only there is *lost*: something else,
-//! such as a Nix upgrade, has removed it. The *pusher* is the service that pushes builds. On an *offline* machine, the
-//! node has cache.nixos.org as its upstream and queries it in place of Nix.
+//! such as a Nix upgrade, has removed it.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -26,7 +25,7 @@ use crate::machine::system_state::SystemState;
 use crate::machine::{blocks, offline, unit};
 use crate::nix_conf::NixConf;
 
-/// The snapshot. The *plan*, the list of steps that lead to a desired setup, is computed from it without further I/O.
+/// The input from which the steps to a desired setup are planned, without further I/O.
 pub(super) struct MachineSnapshot {
     pub(super) scope: ConfScope,
     pub(super) system: SystemState,

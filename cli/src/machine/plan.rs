@@ -1,6 +1,4 @@
 //! Computes the ordered steps that take a machine from one [`MachineSetup`] to another. Does no I/O.
-//! A *setup* describes what this program has installed: caches and hooks in nix.conf, tokens, and system services.
-//! `services` plans the units, `netrc` the tokens for private caches, and `nix_conf` the edit of Nix's settings.
 
 use std::path::Path;
 

@@ -1,5 +1,4 @@
-//! The paths and accounts of the system service that runs the *node* (the cache server), and whether `install`, the
-//! Debian package or our NixOS or nix-darwin *module* set it up. The *pusher* is a second service that uploads builds.
+//! The paths and accounts of the service, and whether `install`, the Debian package or the module set it up.
 
 use std::fs;
 use std::io::ErrorKind;

@@ -1,6 +1,5 @@
-//! A plain-data description of all that this program has set up on a machine, or is to set up.
-//! A command edits a copy of the current [`MachineSetup`], and `plan` turns the differences into steps. The *service*
-//! runs the *node*, this machine's cache server. A *token* is the password with which Nix reads a private cache.
+//! A plain-data description of all that this program has set up on a machine, or is to set up. A command edits a copy
+//! of the current [`MachineSetup`], and `plan` turns the differences into steps.
 
 use std::collections::BTreeSet;
 
@@ -42,7 +41,7 @@ pub(crate) struct MachineSetup {
     pub(crate) packages_only: Option<bool>,
     /// A script of `queue hook` that the operator has named in nix.conf. A plan can only remove it.
     pub(crate) queue_hook: Option<String>,
-    /// The hook of `build-once`, which makes Nix wait while another member runs the same build.
+    /// The hook of `build-once`.
     pub(crate) build_hook: BuildHookSetup,
     /// The caches and the hook of a CI job. They have their own lines in nix.conf, so ending the job removes only them.
     pub(crate) job_caches: Vec<Substituter>,

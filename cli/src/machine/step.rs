@@ -1,5 +1,5 @@
-//! The actions by which commands such as `install` set up Nix and the system service of the cache server (the *node*).
-//! The module `plan` computes a list of them without I/O, and `apply` executes it, or only prints it in a dry run.
+//! The actions by which commands such as `install` set up Nix and the service. The module `plan` computes a list of
+//! them without I/O, and `apply` executes it, or only prints it in a dry run.
 
 use std::fmt::{self, Display, Formatter};
 use std::path::PathBuf;
@@ -39,7 +39,7 @@ pub(crate) enum SetupStep {
     Purge {
         kept: Vec<PathBuf>,
     },
-    /// Copies the key that administers the cluster to /var/backups, before a purge would destroy it.
+    /// Copies the cluster key to /var/backups, before a purge would destroy it.
     SaveClusterKey,
     /// Runs a command, which is split at spaces and so must be made of constants.
     Run(String),

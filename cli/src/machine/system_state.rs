@@ -1,5 +1,5 @@
 //! Gathers the state of the Nix daemon, of our system services, and of their user and links. Together with the contents
-//! of files, it is the input for the *plan*: the list of steps by which a command such as `install` changes a machine.
+//! of files, it is the input for planning.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;

@@ -1,8 +1,8 @@
-//! Keeps a token for private caches in the netrc file that Nix reads. A token is a JWT from a *node* (a cache server).
+//! Keeps a token for private caches in the netrc file that Nix reads.
 //!
-//! A netrc has one password for each host, so one token covers all private caches in use there. The machine's token
-//! may only pull. A CI job adds an entry of its own, which takes precedence. No file is written here: the functions
-//! edit `desired`, a description of the machine's setup that the caller then applies in place of the `current` one.
+//! A netrc has one password for each host, so one token covers all private caches in use there. The machine's token may
+//! only pull. A CI job adds an entry of its own, which takes precedence. No file is written here: the functions edit
+//! the `desired` setup, which the caller then applies in place of the `current` one.
 
 use std::collections::BTreeSet;
 use std::path::Path;

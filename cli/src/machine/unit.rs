@@ -1,5 +1,4 @@
-//! Generates and reads the systemd units and launchd plists of the three services: the node, `follow`, which keeps the
-//! keys in nix.conf current, and the pusher, which uploads the builds that Nix's post-build-hook has queued.
+//! Generates and reads the systemd units and launchd plists of the three services: the node, `follow` and the pusher.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,5 +1,5 @@
-//! Queries Nix's database for the paths that were built after a checkpoint (a *mark*). CI jobs and `attic-node exec`,
-//! which pushes what a command builds, thus also find builds that no post-build-hook has reported. All functions block.
+//! Queries Nix's database for the paths that were built after a [`StoreMark`]. CI jobs and `exec` thus also find builds
+//! that no post-build-hook has reported. All functions block.
 //!
 //! **Source**: `schema.sql` of Nix, whose ids only grow, and `registerOutputs`, which marks local builds as `ultimate`.
 
@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use super::{LocalStore, NixError};
 use crate::format::chain;
 
-/// A moment in the history of a store.
+/// A moment in the history of a store, after which builds can be searched for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct StoreMark {
     /// The last id that Nix has given to a path.

@@ -1,7 +1,7 @@
 //! A proxy between Nix clients and their daemon, with which `exec` notices the derivations that are built for them.
 //!
-//! `exec` runs a command and pushes what that builds. The daemon takes a post-build-hook from trusted users only, but
-//! tells every client of the builds that it runs for it. All bytes pass unchanged, so any protocol version works.
+//! The daemon takes a post-build-hook from trusted users only, but tells every client of the builds that it runs for
+//! it. All bytes pass unchanged, so any protocol version works.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind};

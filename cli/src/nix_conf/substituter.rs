@@ -58,7 +58,7 @@ pub(crate) fn cache_name(url: &str) -> &str {
     base.rsplit('/').next().unwrap_or(base)
 }
 
-/// Returns the URL of the node (the attic-node server) that serves a cache: the cache's URL without its last part.
+/// Returns the URL of the node that serves a cache: the cache's URL without its last part.
 pub(crate) fn node_url(url: &str) -> &str {
     let base = url.split('?').next().unwrap_or(url).trim_end_matches('/');
     base.rsplit_once('/').map_or(base, |(node, _)| node)

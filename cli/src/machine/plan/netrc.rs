@@ -1,6 +1,7 @@
-//! Plans the steps that take the netrc files, in which Nix finds tokens, from the `current` setup to the `desired` one.
-//! A file is *named* if Nix is set to read it. Determinate Nix, a distribution of Nix, merges the netrc files that its
-//! configuration lists (its *sources*) and fails if one is missing, so a file must exist for as long as it is named.
+//! Plans the steps that change the netrc files in which Nix finds tokens.
+//!
+//! A file is *named* if Nix is set to read it. Determinate Nix merges the netrc sources that its configuration lists,
+//! and fails if one is missing, so a file must exist for as long as it is named.
 
 use crate::machine::netrc::{NEW_FILE, NetrcLogin};
 use crate::machine::netrc_file::{DETERMINATE_CONFIG, NetrcFile, with_source};

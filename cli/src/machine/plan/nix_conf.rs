@@ -1,7 +1,5 @@
-//! Plans the edit of this program's lines in nix.conf, which form *blocks* between marker comments, and of the
-//! *record*, a file with a copy of them. A line that is only in the record is *lost*: something else, such as a Nix
-//! upgrade, has removed it. The node (the cache server) reports that, and `attic-node install` restores it.
-//! `observed` is a snapshot of the machine's files and settings, `current` is what is set up there, `desired` the goal.
+//! Plans the edit of our blocks in nix.conf, and of the record, which has a copy of them. The node reports a line that
+//! is lost from nix.conf, and `attic-node install` restores it.
 
 use std::path::{Path, PathBuf};
 
@@ -17,7 +15,7 @@ use crate::machine::unit::NODE;
 use crate::machine::{allowed_users, blocks, new_caches};
 use crate::nix_conf::{NixConf, node_url};
 
-/// The current and the desired state of a hook, a script of ours that Nix runs for builds. `is_set` means in nix.conf.
+/// The current and the desired state of a hook.
 pub(super) struct HookChange<'a> {
     pub(super) kind: &'static HookKindConstants,
     pub(super) script: PathBuf,
@@ -176,8 +174,8 @@ fn set_netrc_file(conf: &mut NixConf, current: &MachineSetup, desired: &MachineS
 }
 
 /// Rewrites the block of settings that all caches need, such as a short time for which Nix remembers a miss. That is
-/// due if an outdated block is to be updated, `is_offline` (Nix does not query cache.nixos.org itself) changes, or the
-/// first cache comes or the last one goes. Without regular caches, the block comes and goes with those of a CI job.
+/// due if an outdated block is to be updated, `is_offline` changes, or the first cache comes or the last one goes.
+/// Without regular caches, the block comes and goes with those of a CI job.
 fn set_defaults(conf: &mut NixConf, current: &MachineSetup, desired: &MachineSetup) {
     let is_due = (desired.has_current_defaults && !current.has_current_defaults)
         || desired.is_offline != current.is_offline

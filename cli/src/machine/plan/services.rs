@@ -2,7 +2,7 @@
 //!
 //! [`NODE`] runs the node, [`FOLLOWER`] keeps the keys in nix.conf current, and [`PUSHER`] pushes queued builds. The
 //! Debian package brings the program and the first two units. Without it, `install` writes those and copies the
-//! program, with garbage collector *roots* for its libraries. Units that the operator has written are never changed.
+//! program, with garbage collector roots for its libraries. Units that the operator has written are never changed.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -210,7 +210,7 @@ impl UnitPlanner<'_> {
         &self.observed.system.services
     }
 
-    /// Whether the unit's file is *ours*: written by `install`, and not by the operator or the package.
+    /// Whether the unit's file was written by `install`, and not by the operator or the package.
     fn has_written(&self, unit: &ServiceUnit) -> bool {
         let text = self.observed.text(unit.file(self.manager));
         text.is_some_and(|text| unit::is_ours(self.manager, &text))
