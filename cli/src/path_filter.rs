@@ -1,6 +1,6 @@
 //! The options `--exclude`, `--size-max` and `--packages-only`, which leave paths out of a push. [`PathFilter`] applies
-//! the first two. The last one sends only downloads, *packages* (builds of source code in a `src`) and their
-//! references, since other builds, such as dotfiles or the variables of a development *shell*, may contain secrets.
+//! the first two. The last one sends only downloads, packages and their references, since other builds, such as
+//! dotfiles or the variables of a development shell, may contain secrets.
 
 use attic_node_core::api::name_pattern::{NamePattern, RegexLikePattern};
 use attic_node_core::api::path_filter::{FilterMatch, PathExclusion, PathFilter};
@@ -127,7 +127,7 @@ pub(crate) fn explain(exclusion: &PathExclusion, name: impl Fn(&StorePath) -> St
 }
 
 /// Explains why `--packages-only` leaves out a path that no package refers to. An empty output, such as the result of a
-/// test, is left out only if it was built with a private or *quarantined* (removed as bad) path.
+/// test, is left out only if it was built with a private or quarantined path.
 pub(crate) fn explain_no_package(attributes: &PathAttributes) -> String {
     match attributes.kind {
         PathKind::OtherBuild(_) if attributes.is_empty => {

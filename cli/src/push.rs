@@ -1,26 +1,11 @@
-//! The client's side of a push, which uploads paths of the local Nix store to a cache on a running node. That node
-//! may be a *member* of a cluster, whose members copy each other's paths. This module never prints.
+//! The client's side of a push, which uploads paths of the local Nix store to a cache on a running node. This module
+//! never prints.
 //!
 //! [`PlannedPush::make`] learns from the node which paths are missing, and decides for each whether to send it.
 //! [`PlannedPush::push`] uploads them and reports progress to a [`PushObserver`]. A NAR is read once, in windows of a
 //! few MiB. Each window is chunked, hashed, checked against the node, compressed and sent while the next is read. The
 //! node verifies every hash. To skip a chunk, the client proves that it has the bytes, or a hash alone would unlock
-//! private data. The plan opens a *session* on the node, which keeps uploaded chunks until their paths are committed.
-//!
-//! | module | purpose |
-//! |---|---|
-//! | `plan` | decides which paths to send, and why not the others (pure) |
-//! | `private` | finds the paths that come from a private cache |
-//! | `batch` | groups the paths into batches, and orders them (pure) |
-//! | `measure` | measures the compressed size of paths that may exceed the size cap |
-//! | `window` | reads NARs from disk into chunks, in bounded memory |
-//! | `session` | tracks the chunks that were sent, or must be proved |
-//! | `encode` | encodes chunks into request bodies, on a bounded number of threads |
-//! | `upload` | sends and commits each batch |
-//! | `meter` | counts the bytes that have left the machine |
-//! | `state`, `event` | have the state that the workers share, and the events for the observer |
-//! | `uses` | reports the inputs with which the builds were made |
-//! | `objects` | sends build logs, realisations, and the index of debug information (found by `debug_info`) |
+//! private data. The plan opens a session on the node, which keeps uploaded chunks until their paths are committed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
@@ -106,7 +91,7 @@ impl UploadOptions {
 /// How to choose the paths to send.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct PlanOptions {
-    /// Also send the paths that an *upstream* (another cache that Nix uses, such as cache.nixos.org) has signed.
+    /// Also send the paths that an upstream has signed.
     pub(crate) ignore_upstream: bool,
     /// Skip cached paths only if the node can read them back.
     pub(crate) recheck: bool,
@@ -290,7 +275,7 @@ impl PlannedPush {
             .collect())
     }
 
-    /// Returns the paths to send that were *quarantined* (removed from the cache as bad). The push brings them back.
+    /// Returns the paths to send that are quarantined. The push brings them back.
     pub(crate) fn quarantined(&self) -> impl Iterator<Item = (&LocalPath, Quarantine)> {
         let quarantined: BTreeSet<_> = self.reply.quarantined.iter().collect();
         self.to_send()
@@ -306,7 +291,7 @@ impl PlannedPush {
             .map(|planned| &planned.path)
     }
 
-    /// Whether the cache is private, so that not everybody may read it. This is false if the node is too old to say.
+    /// Whether the cache is private. This is false if the node is too old to say.
     pub(crate) fn is_private(&self) -> bool {
         self.reply.is_private
     }
@@ -330,7 +315,7 @@ impl PlannedPush {
         self.reply.wait_because.as_deref()
     }
 
-    /// Whether the node needs a *signer* (a member with the cache's signing key), and none is connected.
+    /// Whether the node needs a member with the cache's signing key, and none is connected.
     pub(crate) fn is_signer_missing(&self) -> bool {
         self.reply.lacks_signer
     }
@@ -350,7 +335,7 @@ impl PlannedPush {
         paths.iter().any(|path| only_here.contains(path.hash()))
     }
 
-    /// Whether another member has any of these paths, but neither the bucket nor a member that keeps all paths does.
+    /// Whether another member has any of these paths, but neither the bucket nor a server does.
     pub(crate) fn is_any_not_on_server(&self, paths: &[StorePath]) -> bool {
         let not_on_server: BTreeSet<_> = self.reply.not_on_server.iter().collect();
         paths.iter().any(|path| not_on_server.contains(path.hash()))

@@ -1,4 +1,4 @@
-//! An on-disk queue of paths to push, so that a post-build-hook does not delay the build. A *hook* adds the paths that
+//! An on-disk queue of paths to push, so that a post-build-hook does not delay the build. A hook adds the paths that
 //! Nix has built. A *worker* pushes them in *turns*: it locks the queue, pushes a batch, and saves what is left.
 //!
 //! ```text
@@ -155,7 +155,7 @@ impl PushQueue {
         let _ = dropped::add(&self.dir, cause, paths, unix_now());
     }
 
-    /// Counts, for `status`, a build that was skipped because an `attic-node exec` has reserved it to push it itself.
+    /// Counts, for `status`, a build that was skipped because it is reserved.
     pub(crate) fn count_reserved(&self, build: &StorePath) {
         let _ = dropped::add_reserved(&self.dir, build);
     }

@@ -1,6 +1,5 @@
 //! Code shared by all commands that push: turns their options into a plan, and prints reports and warnings about it.
-//! A *plan* is the decision, made with the *node* (the cache server), on which paths to send. An *upstream* is another
-//! cache that Nix uses. A *private* cache needs a token to read, so its paths must not reach a public one by accident.
+//! The paths of a private cache must not reach a public one by accident.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -156,7 +155,7 @@ pub(crate) fn report_too_large(
 }
 
 /// Tells this machine's node, if it has one, which paths go from here to a private cache, so that it keeps them out of
-/// public ones. If the cache belongs to a *tenant* (an outsider), they would look like the tenant's own pushes.
+/// public ones. If the cache belongs to a tenant, they would look like the tenant's own pushes.
 pub(crate) async fn report_private_push(context: &Context, plan: &PlannedPush) {
     for paths in plan.private_paths().chunks(PLAN_PATHS_MAX) {
         let Ok(node) = context.own_node_client() else {
@@ -189,7 +188,7 @@ pub(crate) async fn warn_of_disclosed(ui: &Ui, plan: &PlannedPush) -> Result<()>
     Ok(())
 }
 
-/// Names the *quarantined* (removed as bad) paths that a push brings back, unless Nix has built them again since.
+/// Names the quarantined paths that a push brings back, unless Nix has built them again since.
 pub(crate) fn warn_of_quarantined(ui: &Ui, plan: &PlannedPush) {
     for (path, quarantine) in plan.quarantined() {
         let local_copy = QuarantineMatch::compare(quarantine, Some(&path.clone().into()), None);

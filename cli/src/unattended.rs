@@ -1,8 +1,7 @@
 //! Pushes what Nix builds without a person watching: from queues on disk, in CI jobs, and for commands run by `exec`.
 //!
-//! A *run* is the record of the builds of one CI job or `exec`. Nix's post-build-hook, or a proxy in front of the Nix
-//! daemon, queues each build as it ends, so that it is pushed early. They may miss builds, so Nix's database is
-//! searched for the rest when the run ends.
+//! Nix's post-build-hook, or a proxy in front of the Nix daemon, queues each build as it ends, so that it is pushed
+//! early. They may miss builds, so Nix's database is searched for the rest when a run ends.
 
 mod burst; // Gathers builds that end in quick succession into one push.
 mod evaluation; // The result of `evaluator`, and its explanations for the user.

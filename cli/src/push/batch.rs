@@ -1,4 +1,4 @@
-//! Groups the paths of a push into batches, the units of transfer. Does no I/O.
+//! Groups the paths of a push into *batches*, whose paths are read, sent and committed together. Does no I/O.
 //!
 //! A large NAR gets its own batch; small NARs share a round trip and a commit. A path's references are in the same or
 //! an earlier batch, and each batch lists its dependencies, so a cache never serves a path before its references.
@@ -10,7 +10,6 @@ use attic_store::narinfo::PathInfo;
 use attic_store::store_path::StorePath;
 use attic_store::topological::references_first;
 
-/// Some paths that are read, sent and committed together.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct UploadBatch {
     /// The paths, as indexes into the list given to [`into_batches`]. References come first. It is never empty.

@@ -1,5 +1,5 @@
-//! Puts the chunks of a push into request bodies, on a bounded number of threads. Each chunk becomes a *record*: a
-//! header and a zstd *frame*, which is compressed if it leaves the machine. A *window* holds the chunks' plain bytes.
+//! Puts the chunks of a push into request bodies, on a bounded number of threads. Each chunk becomes a record, whose
+//! frame is compressed if it leaves the machine.
 
 use std::sync::{Arc, Mutex};
 

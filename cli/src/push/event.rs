@@ -1,4 +1,4 @@
-//! The events with which a push (an upload of store paths to a cache on a node) reports progress, and their receiver.
+//! The events with which a push reports progress, and their receiver.
 
 use std::fmt::Debug;
 use std::path::Path;
@@ -19,7 +19,7 @@ pub enum PushEvent<'a> {
     Pushed(&'a PathInfo, u64, Duration),
     /// The path was already in the cache.
     Cached(&'a PathInfo),
-    /// The path is skipped because another cache, such as cache.nixos.org, has signed it with the key of this name.
+    /// The path is skipped because an upstream has signed it with the key of this name.
     Upstream(&'a PathInfo, &'a str),
     /// The path is left out for this reason, such as `--exclude`. That is no failure.
     Excluded(&'a PathInfo, &'a str),

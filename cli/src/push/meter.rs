@@ -1,5 +1,5 @@
-//! Measures how far the upload of a push is. A chunk counts when it has left the machine, or when the node (the server)
-//! turns out to have it. It does not count when it is read, since reading is up to 24 MiB ahead.
+//! Measures how far the upload of a push is. A chunk counts when it has left the machine, or when the node turns out to
+//! have it. It does not count when it is read, since reading is up to 24 MiB ahead.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -31,7 +31,7 @@ struct ByteCounts {
     next_id: u64,
 }
 
-/// The request bodies that were made of one window, which is a run of chunks a few MiB long.
+/// The request bodies that were made of one window.
 pub(super) struct BatchTransfer {
     /// The index of the path, and the uncompressed length, of each chunk.
     pub(super) chunks: Vec<(usize, u64)>,

@@ -1,8 +1,8 @@
 //! Decides from the node's reply to a push plan which paths to send. Does no I/O.
 //!
-//! A path that an *upstream* (another cache, such as cache.nixos.org) has signed is skipped, since Nix can fetch it
-//! there. The reply gives some upstream keys in full (`skip_signed_by`), whose signatures must verify. It gives others
-//! only by name (`upstream_key_names`), and for those a signature with that name is enough.
+//! A path that an upstream has signed is skipped, since Nix can fetch it there. The reply gives some upstream keys in
+//! full (`skip_signed_by`), whose signatures must verify. It gives others only by name (`upstream_key_names`), and for
+//! those a signature with that name is enough.
 
 use std::collections::BTreeSet;
 

@@ -12,8 +12,7 @@ use attic_store::{CacheName, PathInfo, StoreDir, StorePathHash, TrustedKeys};
 use crate::client::{Client, ClientError};
 
 /// Returns the `paths` that are private, or that no online member can classify. `is_stored` marks those that a private
-/// cache has now. The keys that this machine's Nix trusts show which of the caches that the node hosts for outsiders
-/// this machine uses.
+/// cache has now. The keys that this machine's Nix trusts show which tenants' caches this machine uses.
 pub(crate) async fn find(
     client: &Client,
     cache: &CacheName,

@@ -1,4 +1,4 @@
-//! Opens push *sessions*, in which the node keeps uploaded chunks until they are committed, and tracks the sent chunks.
+//! Opens push sessions, and tracks the chunks that were sent in them.
 //!
 //! The node requires proof of possession for chunks not sent in the session, so both sides must agree on which were
 //! sent. [`SentChunks`] is the client's record. Chunks of an interrupted request may or may not have arrived; they are
@@ -21,7 +21,7 @@ use crate::client::{Client, ClientError};
 pub(super) struct UploadSession {
     /// The session's name in URLs.
     pub(super) id: String,
-    /// The node's key for *possession proofs*: keyed hashes that show that the client has a chunk's actual bytes.
+    /// The node's key for possession proofs.
     pub(super) challenge: [u8; 32],
     /// Whether the node requires a proof for every chunk that it is queried about.
     pub(super) prove_chunks: bool,
@@ -58,7 +58,7 @@ pub(super) struct RenewableSession {
     client: Client,
     /// All paths to send.
     plan: PlanRequest,
-    /// The paths that were known to be *quarantined* (removed from the cache as bad) when the push began.
+    /// The paths that were known to be quarantined when the push began.
     quarantined: HashSet<StorePathHash>,
     current: Mutex<Arc<LazySession>>,
 }

@@ -1,5 +1,5 @@
-//! The state that the workers of a push share. Each worker uploads one numbered *batch* of paths at a time, and commits
-//! it only after the batches that contain its references. A path whose reference has failed is not pushed.
+//! The state that the workers of a push share. Each worker uploads one numbered batch at a time, and commits it only
+//! after the batches that contain its references. A path whose reference has failed is not pushed.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -71,7 +71,7 @@ impl PushState {
         self.lock().stop_reason.get_or_insert(reason);
     }
 
-    /// Stops the push because the node (the cache server) is full. Fully uploaded paths are still committed.
+    /// Stops the push because the node is full. Fully uploaded paths are still committed.
     pub(super) fn stop_as_full(&self, reason: String) {
         let mut state = self.lock();
         state.stop_reason.get_or_insert(reason);

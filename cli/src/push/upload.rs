@@ -1,8 +1,7 @@
 //! Uploads the batches of a push: reads each NAR once, queries the node, sends the missing chunks, and commits.
 //!
-//! A *batch* is some paths that are committed together. Its NARs are read in *windows* of a few MiB of chunks. The node
-//! keeps uploaded chunks in a *session* until the commit. Knowing a chunk's id must not give access to it, so for the
-//! chunks that it does not send, the client gives a *proof*: a keyed hash that shows that it has the bytes.
+//! Knowing a chunk's id must not give access to it, so for the chunks that it does not send, the client gives a
+//! possession proof: a keyed hash that shows that it has the bytes.
 //!
 //! A batch is sent in *rounds*. After a transient failure (a lost session, lost chunks, or a chunk that another batch
 //! failed to send), the next round rereads the NARs and sends only the missing chunks. If the node runs out of space,

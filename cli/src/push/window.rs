@@ -1,4 +1,4 @@
-//! Reads the NARs of a push into windows: runs of complete chunks, a few MiB long, in memory.
+//! Reads the NARs of a push into *windows*: runs of complete chunks, a few MiB long, in memory.
 //!
 //! A push queries, compresses and sends one window at a time. All windows come from one pool, which bounds memory: a
 //! reader waits while the pool is empty. A task that has a window never waits for another, so the pool cannot deadlock.
@@ -19,7 +19,7 @@ use crate::import::{ImportError, NarSource};
 use crate::nix::LocalPath;
 use crate::push::event::{PushEvent, PushObserver};
 
-/// Some consecutive chunks of the NARs of a batch, which is a group of paths that are uploaded together.
+/// Some consecutive chunks of the NARs of a batch.
 #[derive(Debug)]
 pub(super) struct ChunkWindow {
     /// In NAR order, path after path.

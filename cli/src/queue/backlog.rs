@@ -103,8 +103,8 @@ impl Backlog {
         dropped
     }
 
-    /// Marks failed paths as *held back*: they stay queued because they need a private or *quarantined* (removed as
-    /// bad) path. Such inputs are recorded in `held_for`, since Nix may collect the derivations that name them.
+    /// Marks failed paths as held back, because they need a private or quarantined path. Such inputs are recorded in
+    /// `held_for`, since Nix may collect the derivations that name them.
     pub(crate) fn hold_back(
         &mut self,
         held_back: BTreeMap<StorePath, (HoldBackReason, DirectInputs)>,

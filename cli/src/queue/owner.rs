@@ -1,5 +1,5 @@
-//! Lets root act as the user who owns a *push queue*, the directory that lists the builds waiting for upload. Root must
-//! not write there as itself: the user could redirect the write with a link, and could not use the files afterwards.
+//! Lets root act as the user who owns a push queue. Root must not write there as itself: the user could redirect the
+//! write with a link, and could not use the files afterwards.
 
 use std::os::unix::process::CommandExt;
 use std::path::Path;

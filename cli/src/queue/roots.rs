@@ -1,5 +1,5 @@
-//! Creates and removes *roots*: the links that keep the paths in a push queue from Nix's garbage collector. Nix's
-//! post-build-hook queues paths, and a *worker* pushes them. While no worker runs, the number of roots is limited.
+//! Creates and removes the garbage collector roots of the paths in a push queue. While no worker runs, the number of
+//! roots is limited.
 
 use std::fs::{self, File};
 use std::os::unix::fs::symlink;
@@ -34,7 +34,7 @@ impl PushQueue {
     }
 
     /// Removes a path's root after an attempt to push it, unless the path is still queued (`entry`) and less than a day
-    /// old. A path that waits because it needs a private or bad one (`hold`) loses its root, since that may last long.
+    /// old. A path that is held back loses its root, since that may last long.
     pub(crate) fn review_root(&self, path: &StorePath, entry: Option<&QueueEntry>) {
         let is_spared = entry.is_some_and(|entry| {
             entry.hold.is_none() && unix_now().abs_diff(entry.since) < roots::AGE_MAX

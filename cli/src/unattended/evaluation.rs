@@ -1,10 +1,8 @@
 //! The decisions on which paths of one batch from the push queue may be sent, and their explanations for the user.
 //!
-//! A path is *held back* (it stays queued) if it refers to, or was built with, a path that is *private* (from a private
-//! cache) or *quarantined* (removed as bad). A path that an *upstream* (a public cache) has signed is not private.
-//! *Tooling* is a small text, such as a wrapper script, made only from public paths and other tooling. Many projects
-//! share it, so being built with private tooling holds nothing back. A *package* is a build of source code. Any other
-//! build, such as a dotfile, may contain secrets, and so may a *shell*, the variables that `nix develop` records.
+//! A path is held back if it refers to, or was built with, a path that is private or quarantined. A path that an
+//! upstream has signed is not private. Many projects share the same tooling, so being built with private tooling holds
+//! nothing back. Builds that are not packages, such as dotfiles and development shells, may contain secrets.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,9 +21,9 @@ use crate::path_filter::{explain, explain_no_package};
 use crate::push::plan::PlannedPushPath;
 
 /// Paths are identified by index. The first indices, those in `planned`, are the batch's closure. The rest are only
-/// *inputs*: paths that a build was made with, as opposed to the *references* that its result needs at run time.
+/// build inputs, which no result needs at run time.
 pub(super) struct BatchEvaluation {
-    /// The response of the node (the cache server) to a dry run of the push, which says which paths it is missing.
+    /// The node's response to a dry run of the push, which says which paths it is missing.
     pub(super) reply: PushPlanReply,
     pub(super) planned: Vec<PlannedPushPath>,
     /// Has all paths with their attributes. A path's `valid` is `None` if Nix has deleted or replaced it.

@@ -1,9 +1,9 @@
-//! Decides which paths an automatic push may send, out of a *batch* of builds from the push queue and their closure.
+//! Decides which paths an automatic push may send, out of a batch of builds from the push queue and their closure.
 //!
-//! The [`push_policy`](attic_node_core::auto_push::policy) *holds back* a build that needs, or was built with, a
-//! path from a private cache or a *quarantined* one (removed as bad). This module gets those facts from the node (the
-//! cache server), through dry runs of a push. It works in *rounds*: first the closure, then the build inputs of each
-//! path that neither this nor a public cache has yet. An `AttributeGatherer` picks each round's paths, and decides.
+//! The [push policy](attic_node_core::auto_push::policy) holds back a build that needs, or was built with, a private or
+//! quarantined path. This module gets those facts from the node, through dry runs of a push. It works in rounds: first
+//! the closure, then the build inputs of each path that neither this nor a public cache has yet. An `AttributeGatherer`
+//! picks each round's paths, and decides.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -35,7 +35,6 @@ pub(crate) struct PushPolicyEvaluator<'a> {
     pub(super) args: &'a CommonPushArgs,
     pub(crate) store: LocalStore,
     pub(super) pusher: PushTrigger,
-    /// The builds that an `attic-node exec` has reserved to push them itself, perhaps to a private cache.
     pub(crate) reservations: Option<ExecReservations>,
     /// The state of the store at the start of a CI job. A path whose privacy the cluster cannot tell is normally held
     /// back. One that the job has made since is pushed, because it comes from no cache and from no earlier job.
@@ -115,8 +114,8 @@ impl PushPolicyEvaluator<'_> {
         Ok(advanced.await?.map_err(PushError::Inputs)?)
     }
 
-    /// Looks up seemingly private paths in the *upstreams* (public caches), and decides again. A local build of a path
-    /// that an upstream has too is public, but has no signature to show that.
+    /// Looks up seemingly private paths in the upstreams, and decides again. A local build of a path that an upstream
+    /// has too is public, but has no signature to show that.
     async fn check_upstreams(&self, evaluation: &mut BatchEvaluation) {
         let candidates = evaluation.upstream_candidates();
         if candidates.is_empty() {
@@ -176,7 +175,7 @@ impl PushPolicyEvaluator<'_> {
     }
 
     /// Derives each input's status from a dry run's `reply`. Privacy takes a second query, which is sent only if this
-    /// push could expose private paths (`check_private`). A path is *published* if the cache has it on any node:
+    /// push could expose private paths (`check_private`). A path counts as published if any node has it:
     /// `reply.missing` lists what the queried node lacks, and `reply.published` those of them that the cluster has.
     async fn read_statuses(
         &self,

@@ -1,5 +1,5 @@
-//! The state of a CI job between `ci start` and `ci finish`. It is all in files, since its processes may be killed.
-//! A job pushes its builds through a temporary node of its own, or to the *endpoint* (URL) of an existing node.
+//! The state of a CI job between `ci start` and `ci finish`. It is all in files, since its processes may be killed. A
+//! job pushes its builds through a temporary node of its own, or to the endpoint of an existing node.
 //!
 //! ```text
 //! job.json      the job; anybody can read it, and it has no secret

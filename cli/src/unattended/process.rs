@@ -1,4 +1,4 @@
-//! Starts and stops a CI job's cache server and its uploader of builds, which outlive the CI step that starts them.
+//! Starts and stops a CI job's node and its pusher, which outlive the CI step that starts them.
 
 use std::env;
 use std::ffi::OsStr;

@@ -1,10 +1,8 @@
-//! Pushes batches of queued builds as the push policy allows. Backs off while the *node* (the server) is unavailable,
-//! or *postpones* the push because it would reach no other member.
+//! Pushes batches of queued builds as the push policy allows. Backs off while the node is unavailable, and while it
+//! postpones the push because it would reach no other member.
 //!
-//! The policy keeps secrets out of public caches. Its *evaluation* of a batch decides for each path, by index, given
-//! the node's `reply` to a dry run. A path is sent, *excluded* (left out for good, without an error) or *held back*
-//! (failed, but still queued). It is held back if it needs a *bad* path: one that comes from a private cache, or that
-//! is *quarantined* (banned from the cache).
+//! The policy keeps secrets out of public caches. Each path of a batch is sent, excluded or held back. An excluded path
+//! is left out for good, without an error. A path that is held back counts as failed, but stays queued.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -52,7 +50,7 @@ pub(crate) struct BatchPusher<'a> {
     /// Whether the hint about paths that were skipped for an upstream cache's signature was shown.
     hinted_upstream_skip: bool,
     warned_of_missing_derivation: bool,
-    /// The private *tooling* (small generated texts, such as wrappers) that a note has named, so each gets only one.
+    /// The private tooling that a note has named, so each gets only one.
     named_tooling: BTreeSet<StorePath>,
 }
 
@@ -72,13 +70,13 @@ pub(crate) struct UnsentPaths {
     pub(crate) failed: Vec<(StorePath, String)>,
     /// Paths that are not valid in the local store, or no longer.
     pub(crate) gone: BTreeSet<StorePath>,
-    /// Paths that an `attic-node exec` has *reserved* to push itself, except development shells, which it may omit.
+    /// Paths that an `attic-node exec` has reserved, except development shells, which it may omit.
     pub(crate) reserved: Vec<StorePath>,
     /// Paths that `--packages-only` keeps on this machine, such as dotfiles. They count as `excluded` too.
     pub(crate) stayed: Vec<StorePath>,
     /// How many of the batch's own paths are excluded, not counting their references.
     pub(crate) excluded: u64,
-    /// The failed paths that are held back, with their bad inputs.
+    /// The failed paths that are held back, with their private or quarantined inputs.
     held_back: BTreeMap<StorePath, (HoldBackReason, DirectInputs)>,
 }
 

@@ -1,5 +1,4 @@
-//! A *run* is the on-disk record of the builds of one CI job or `attic-node exec` (which pushes what a command builds),
-//! from their end until they are in the cache. A path is *held back* if pushing it might publish a private one.
+//! A *run* is the on-disk record of the builds of one CI job or `exec`, from their end until they are in the cache.
 //!
 //! ```text
 //! DESTINATION-RANDOM/          a push queue, with roots that keep its paths from Nix's garbage collector
@@ -239,9 +238,9 @@ impl PerRunQueues {
         Ok(())
     }
 
-    /// Pushes what is still queued, within `limits`, and returns the number of the run's *own* paths: those queued
-    /// since the Unix time `started`, except the ones that a nested `exec` has reserved to push itself. Fails unless
-    /// all own paths are in the cache or excluded, and prints the others. Inherited paths never fail the run.
+    /// Pushes what is still queued, within `limits`, and returns the number of the run's own paths: those queued since
+    /// the Unix time `started`, except the ones that a nested `exec` has reserved. Fails unless all own paths are in
+    /// the cache or excluded, and prints the others. Inherited paths never fail the run.
     pub(crate) async fn push_remaining(
         &self,
         ui: &Ui,

@@ -10,7 +10,7 @@ use crate::machine::proxy::{ProcessEnvironment, environments};
 pub(crate) struct JobIdentity {
     /// The same in all steps of a job, and in no other job.
     pub(crate) job: String,
-    /// The runner's *slot*, which runs one job at a time. It is the same only for jobs that cannot run at once.
+    /// The runner's slot, which runs one job at a time. It is the same only for jobs that cannot run at once.
     slot: String,
 }
 

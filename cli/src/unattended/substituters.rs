@@ -1,6 +1,6 @@
-//! Queries Nix's substituters for whether an *upstream* (a public cache, such as cache.nixos.org) has signed a path
-//! that was built here. Such a path is not private, even if a private cache has it too. A request names only the hash
-//! of a path, as Nix's own does before a build. It has no credentials, so only a public cache can respond.
+//! Queries Nix's substituters for whether an upstream has signed a path that was built here. Such a path is not
+//! private, even if a private cache has it too. A request names only the hash of a path, as Nix's own does before a
+//! build. It has no credentials, so only a public cache can respond.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,5 +1,5 @@
-//! Finds in Nix's database the builds of a CI job that its post-build-hook has missed, and adds them to the job's push
-//! queue, `run`. A *mark* (`StoreMark`) is the last id that Nix gave to a path, and a time. All methods block.
+//! Finds in Nix's database the builds of a CI job that its post-build-hook has missed, and adds them to the job's run.
+//! All methods block.
 
 use std::fs::{self, File};
 use std::path::PathBuf;
@@ -34,7 +34,8 @@ impl MissedBuildFinder {
     }
 
     /// The final search, which queues all builds since the job's `start`. Ids mislead if the database was replaced, so
-    /// it also goes by registration time (the `true` below). Builds that Nix deleted unseen are *lost*: the job fails.
+    /// it also goes by registration time (the `true` below). Builds that Nix deleted unseen count as lost, and fail the
+    /// job.
     pub(crate) fn queue_all(&self) -> Result<()> {
         let has_gaps = self.search()?.has_gaps;
         let built = self.store.built_since(self.start, true)?;

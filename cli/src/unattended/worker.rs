@@ -1,7 +1,5 @@
 //! The worker loops that push a queue's paths: continuously, or once for all that is queued at the start. A worker
-//! locks the on-disk queue, pushes one batch of its *backlog* (the waiting paths), and saves the rest. *Roots* are the
-//! links that keep queued paths from Nix's garbage collector. The *node* (the cache server) *postpones* pushes that
-//! would reach no other node of its cluster. A path is *held back* in the queue if it needs a private or bad one.
+//! locks the on-disk queue, pushes one batch of its backlog, and saves the rest.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -193,8 +191,8 @@ fn remaining(
 }
 
 /// Updates the backlog after a batch, removes the roots that are no longer needed, and counts for `status` the builds
-/// that will not be pushed: Nix has collected them, they are too old, an `exec` has `reserved` them to push them
-/// itself, or they `stayed` on this machine because of `--packages-only`.
+/// that will not be pushed: Nix has collected them, they are too old, an `exec` has `reserved` them, or they `stayed`
+/// on this machine because of `--packages-only`.
 fn record_outcome(
     pusher: &mut BatchPusher<'_>,
     queue: &PushQueue,

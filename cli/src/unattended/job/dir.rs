@@ -48,7 +48,7 @@ impl JobDir {
         self.0.join("runs")
     }
 
-    /// The builds that an `attic-node exec` inside the job pushes itself, so that the job must skip them.
+    /// The builds that an `exec` inside the job has reserved, which the job must skip.
     pub(crate) fn reservations(&self) -> ExecReservations {
         ExecReservations(self.0.join("claims"))
     }

@@ -1,5 +1,5 @@
-//! Starts the temporary *node* (cache server) of a CI job, and directs commands to it. If root runs it, other users
-//! cannot read its admin token. They get its status from a *guest socket*, which needs none, and its caches over HTTP.
+//! Starts the temporary node of a CI job, and directs commands to it. If root runs it, other users cannot read its
+//! admin token. They get its status from the guest socket, which needs none, and its caches over HTTP.
 
 use std::ffi::OsStr;
 use std::time::{Duration, Instant};

@@ -18,5 +18,4 @@ pub(crate) struct WatchEvents {
     pub(crate) missed_since: Option<u64>,
 }
 
-/// The suffix of a store path's lock file.
 pub(super) const LOCK_SUFFIX: &str = ".lock";
