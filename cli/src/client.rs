@@ -3,9 +3,6 @@
 //! Transient failures (no connection, a reset, [some statuses](attic_node_core::sys::http_status)) are
 //! retried after a random delay, if the request is safe to repeat or has had no effect. There is no
 //! overall timeout; a request fails after being idle for its `idle_timeout`.
-//!
-//! `routes` has one method for each request. `local_node`, `service_port` and `redirect` keep the token from reaching
-//! anybody but the node, and `activity` and `send_queue` measure the progress of uploads.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -53,7 +50,7 @@ pub struct Client {
     service_port: Option<PortOwnerCheck>,
     /// A client without a token, which repeats the GET requests that the token is not allowed to make.
     guest: Option<Arc<Client>>,
-    /// Whether the endpoint and token come from `attic-node login`, which stores them for somebody else's node.
+    /// Whether the endpoint and token come from a login.
     is_from_login: bool,
     retries: RetryPolicy,
 }

@@ -50,7 +50,7 @@ pub(crate) enum CliError {
         cause: String,
         hint: String,
     },
-    /// This machine's Nix cannot be made to call the build hook that keeps two members from building the same thing.
+    /// This machine's Nix cannot be made to call the build hook of `build-once`.
     #[error("building once cannot be turned on: {0}")]
     BuildOnceUnsupported(String),
     /// The node tells an automatic push to wait, for this reason.
@@ -102,7 +102,7 @@ pub(crate) enum CliError {
     },
     #[error("not confirmed; nothing was changed")]
     NotConfirmed { was_asked: bool },
-    /// A *ticket*, the password for joining a cluster, is malformed.
+    /// A ticket is malformed.
     #[error("{0}")]
     Ticket(String),
     #[error("this node is in cluster \"{0}\", and the ticket is for another one")]

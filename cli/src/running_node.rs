@@ -1,4 +1,4 @@
-//! Starts and stops a node (the cache server) in this process, with logging and signal handling, for `up` and `join`.
+//! Starts and stops a node in this process, with logging and signal handling, for `up` and `join`.
 
 use attic_node_core::config::Config;
 use attic_node_core::node::Node;

@@ -41,7 +41,7 @@ pub(crate) struct Ui {
     colour: bool,
     bars: MultiProgress,
     shell: Arc<ShellContext>,
-    /// A stored *login* (a remote node and its token) that was not used, to suggest if no local node is found.
+    /// A stored login that was not used, to suggest if no local node is found.
     pub(crate) unused_login: Option<String>,
 }
 

@@ -52,7 +52,7 @@ use serde_json::Value;
 
 use super::{ApiRequest, BytesWritten, Client, ClientError, Result};
 
-/// Routes about the node itself. *Sharing* lets other members fetch from this machine's Nix store without a push.
+/// Routes about the node itself.
 impl Client {
     pub(crate) async fn status(&self) -> Result<NodeStatus> {
         self.get("status").await?.json()
@@ -169,7 +169,7 @@ impl Client {
     }
 }
 
-/// Routes about caches and *pins*, names that protect a path from removal. Cache and pin names need no URL escaping.
+/// Routes about caches and pins. Cache and pin names need no URL escaping.
 impl Client {
     pub(crate) async fn caches(&self) -> Result<Vec<CacheView>> {
         self.get("caches").await?.json()
@@ -458,8 +458,7 @@ impl Client {
     }
 }
 
-/// Routes about the cluster and its S3 bucket. A *ticket* is a password for joining, and a path is *durable* once it is
-/// in the bucket. To *refound* moves all caches into a new cluster with new keys, and to *adopt* switches buckets.
+/// Routes about the cluster and its S3 bucket.
 impl Client {
     pub(crate) async fn cluster(&self) -> Result<ClusterView> {
         self.get("cluster").await?.json()
@@ -555,6 +554,7 @@ impl Client {
         self.call(call.without_timeout()).await?.json()
     }
 
+    /// Moves all caches into a new cluster with new keys.
     pub(crate) async fn refound(
         &self,
         request: ReplaceClusterRequest,
@@ -621,7 +621,7 @@ impl Client {
     }
 
     /// Tells for each of the `count` chunks in `body` whether the node is missing it. A chunk is named by its id, or by
-    /// a *proof* that the client has its bytes, so that a token cannot probe for the contents of other caches.
+    /// a possession proof, so that a token cannot probe for the contents of other caches.
     pub(crate) async fn missing(
         &self,
         session: &str,

@@ -1,4 +1,4 @@
-//! Reads a secret argument, which is an access token or a ticket for joining a cluster, and hides it from `ps`.
+//! Reads a secret argument, which is a token or a ticket, and hides it from `ps`.
 
 use std::env;
 use std::ffi::OsString;

@@ -1,4 +1,4 @@
-//! Reads a ticket, the password for joining a cluster, from a command's arguments, a file or standard input.
+//! Reads a ticket from a command's arguments, a file or standard input.
 
 use attic_node_core::api::ticket_cluster;
 use attic_node_core::config::pasted_secrets;

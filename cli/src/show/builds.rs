@@ -1,5 +1,4 @@
-//! Prints the state of `build-once`, a feature with which Nix waits for another member's build of a derivation and
-//! fetches it, instead of building it too. It shows the builds that are running, and the time that was saved.
+//! Prints the state of `build-once`: the builds that are running, and the time that was saved.
 
 use attic_node_core::api::builds::{BuildView, BuildsStatus};
 

@@ -1,6 +1,4 @@
-//! Prints the messages about the cluster and its members that several commands share. A *ticket* is an invitation to
-//! join. Tickets and members have *rights*: patterns for the names of the caches that they may read or write.
-//! A *member* is a node (a cache server) in the cluster. One that leaves first hands its data over to the others.
+//! Prints the messages about the cluster and its members that several commands share.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;

@@ -1,5 +1,4 @@
 //! Formats the status line that says whether a machine's pushed builds have copies elsewhere in its cluster.
-//! A *member* is a machine of that cluster, and a *server* is a member that stays on and keeps every path.
 
 use attic_node_core::api::own_builds::{ServerCopyState, UnreplicatedBuilds};
 
@@ -15,7 +14,7 @@ pub(crate) fn line_of_member(builds: &UnreplicatedBuilds) -> String {
     line_for(builds, "there")
 }
 
-/// Returns the line about the builds that `--packages-only` has not pushed, such as dotfiles, which may hold secrets.
+/// Returns the line about the builds that `--packages-only` has not pushed.
 pub(crate) fn stayed_line(builds: u64) -> String {
     let builds = count(builds, "build");
     format!("{builds} in the last week, by --packages-only; `attic-node queue list` names them")

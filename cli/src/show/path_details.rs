@@ -1,5 +1,4 @@
-//! Formats who stores a path, what refers to it, and when it expires. A *pin* is a name that protects a path's closure
-//! from expiry. A path is *durable* if the cluster's S3 bucket has it.
+//! Formats who stores a path, what refers to it, and when it expires.
 
 use attic_node_core::api::PathCopies;
 use attic_node_core::api::inspect::{PathExpiry, PathLifetime};

@@ -1,5 +1,4 @@
-//! Prints the state of the node's disk and of the cluster's S3 bucket. Both store NARs as deduplicated *chunks*, many
-//! to a file called a *pack*. Garbage collection deletes whole packs, after rewriting the paths that still use them.
+//! Prints the state of the node's disk and of the cluster's S3 bucket.
 
 use attic_node_core::api::StoreUsage;
 use attic_node_core::api::bucket::{BucketGcReply, BucketView, PackTotals};

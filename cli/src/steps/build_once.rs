@@ -1,5 +1,4 @@
-//! Installs the build hook of `build-once`, and removes it again if Nix does not call it. With this hook, Nix waits for
-//! a build that another member of the cluster is running and fetches its outputs, instead of building them too.
+//! Installs the build hook of `build-once`, and removes it again if Nix does not call it.
 
 use crate::doctor::build_once::check_hook;
 use crate::exit::{CliError, Result};

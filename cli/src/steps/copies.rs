@@ -1,5 +1,5 @@
-//! Implements `--wait=copied`: polls the *node* (the cache server) until pushed paths are safe without its machine, or
-//! safely copied, because the cluster's other nodes (its *members*) or its S3 bucket have copies.
+//! Implements `--wait=copied`: polls the node until pushed paths are safely copied, so that they would survive the loss
+//! of its machine.
 
 use std::time::{Duration, Instant};
 
@@ -20,8 +20,8 @@ pub(crate) async fn check(client: &Client, cache: &CacheName) -> Result<()> {
 
 /// Waits for copies of `paths`. If that is `None`, waits for all paths that were pushed to this cache of the node.
 ///
-/// Returns whether they are safely copied. While no server (a member that keeps every path) is on and has free space,
-/// another member's copy ends the wait, with a warning.
+/// Returns whether they are safely copied. While no server is on and has free space, another member's copy ends the
+/// wait, with a warning.
 pub(crate) async fn wait(
     ui: &Ui,
     client: &Client,

@@ -1,6 +1,5 @@
-//! Joins a cluster with a *ticket* (an invitation that carries rights), and reports the progress. A new member first
-//! downloads the members' *logs*, which list the caches and paths and come in *segments*. If a local cache has the name
-//! of one of the cluster's, the join *renames* it, or *drops* it if it is empty.
+//! Joins a cluster with a ticket, and reports the progress. A new member first downloads the members' logs. If a local
+//! cache has the name of one of the cluster's, the join renames it, or drops it if it is empty.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -22,7 +21,7 @@ use crate::ui::Ui;
 
 pub(crate) enum JoinOutcome {
     NewMember(JoinReply),
-    /// The node was in the ticket's cluster already, and has *redeemed* the ticket: it has asked for its rights.
+    /// The node was in the ticket's cluster already, and has asked for the ticket's rights.
     AlreadyMember(Box<ClusterView>, TicketRedeemReply),
 }
 
@@ -92,7 +91,7 @@ async fn join_or_redeem(client: &Client, request: &JoinRequest) -> Result<JoinOu
     match client.join(request).await {
         Err(error) if error.is(ErrorKind::InCluster) => {
             let cluster = client.cluster().await?;
-            // A node that was revoked, or whose log has forked (its data was copied), must leave before it can join.
+            // A node that was revoked, or whose log has forked, must leave before it can join.
             let is_out = cluster.revoked.is_some() || cluster.forked;
             match ticket_cluster(&request.ticket) {
                 Ok(requested) if requested != cluster.cluster => {

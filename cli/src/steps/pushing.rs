@@ -1,5 +1,5 @@
-//! Reports on the automatic pushes of `install --push`, with which Nix's post-build-hook queues each build and a system
-//! service uploads it: the cache that they go to, and what is left queued when they are turned off.
+//! Reports on the automatic pushes of `install --push`: the cache that they go to, and what is left queued when they
+//! are turned off.
 
 use attic_store::CacheName;
 

@@ -1,7 +1,7 @@
-//! Turns the sharing of the Nix store on and off, asks the operator about it, and prints its state. Other members fetch
-//! paths from a shared store instead of the internet. Local builds are shared only on request, as the node signs them.
-//! A *pause* applies to the entire machine, even if its store is not shared: members then use it only as a last resort.
-//! The `offer` in a status is the state of this machine's own store.
+//! Turns the sharing of the Nix store on and off, asks the operator about it, and prints its state.
+//!
+//! Local builds are shared only on request, as the node signs them. A pause applies to the entire machine, even if its
+//! store is not shared: members then use it only as a last resort.
 
 use std::collections::BTreeSet;
 

@@ -1,5 +1,5 @@
-//! Observers that print a push's progress: a line per path with a bar below on a terminal, or JSON. A path is
-//! *deduplicated* as far as the node had its chunks already, so that they were not sent.
+//! Observers that print a push's progress: a line per path with a bar below on a terminal, or JSON. A path is reported
+//! as deduplicated as far as the node had its chunks already, so that they were not sent.
 
 use std::fmt::Write as _;
 use std::sync::{Arc, Mutex, MutexGuard};

@@ -198,7 +198,6 @@ fn hash_part(name: &str) -> Option<StorePathHash> {
     name.rsplit('/').next()?.get(..HASH_LEN)?.parse().ok()
 }
 
-/// Characters of the hash part of a store path.
 const HASH_LEN: usize = 32;
 
 const CACHES: &str = "
