@@ -1,6 +1,4 @@
-//! Stores the members' signed logs of changes on disk ([`log`]), and queries the *directory*: the caches, paths and
-//! members that follow from those logs ([`view`]). [`events`] wakes tasks after a change, and [`provenance`] decides
-//! which cache is entitled to which stored bytes.
+//! Stores the members' logs on disk, and queries the directory that follows from them.
 
 pub(crate) mod events;
 pub(crate) mod log;

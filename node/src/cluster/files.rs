@@ -4,7 +4,7 @@
 //! cluster/genesis        the record that founded the cluster
 //! cluster/cluster.key    the cluster's key, 0600; only on administrators
 //! cluster/backup         that key with the genesis and peer addresses, ready to restore, 0600; a purge keeps it
-//! cluster/invites        tickets (passwords for joining) whose uses this node counts, 0600
+//! cluster/invites        tickets whose uses this node counts, 0600
 //! cluster/open-tickets   public keys and terms of the tickets without a use limit that it has printed, 0600
 //! cluster/owners/<id>    keys of caches this node owns, 0600
 //! cluster/readers/<id>   keys to read private caches, 0600
@@ -22,9 +22,8 @@
 //! cluster/certificate    this node's certificate; the node is in a cluster when it is there
 //! ```
 //!
-//! An *owner key* signs a cache's configuration. The *escrow* is a spare copy, encrypted to the cluster key. An
-//! *epoch key* is one generation of a private cache's read key. A node that leaves keeps both keys of its own caches in
-//! `left/<cluster id>/owners` and `readers`, and restores them when it rejoins.
+//! A node that leaves keeps the owner keys and read keys of its own caches in `left/<cluster id>/owners` and `readers`,
+//! and restores them when it rejoins.
 //!
 //! Small files hold one line of base64 each. The certificate is written last and removed first: a
 //! crash in between leaves a node that is in no cluster.
@@ -62,7 +61,6 @@ pub(crate) struct ClusterFiles {
     left_dir: PathBuf,
 }
 
-/// A node's membership credentials.
 #[derive(Clone, Debug)]
 pub(crate) struct Credentials {
     pub(crate) genesis: ClusterGenesis,

@@ -1,6 +1,5 @@
-//! Manages this node's membership of the cluster. [`join`] gets it admitted with a *ticket* (a password for joining),
-//! and [`server_probe`] explains a failed dial. [`members`] keeps its certificate and admits other nodes,
-//! [`reader_keys`] has the keys that decrypt private caches, and [`clones`] detects a second process with its identity.
+//! Manages this node's membership of the cluster: joining, its certificate, the admission of other nodes, the keys of
+//! private caches, and the detection of clones.
 
 pub(crate) mod clones;
 pub(crate) mod join;

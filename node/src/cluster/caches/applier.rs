@@ -1,7 +1,4 @@
-//! Updates this node's caches, keys and pins to match the *directory*: the state that follows from the logs in which
-//! all members publish their changes. `step_runner` runs the steps, `adopt` mirrors the cluster's caches locally,
-//! `keys` installs signing keys, `private` remembers private paths, and `rejoin` reconciles paths after an absence.
-//! A *pin* protects a path from deletion. Any other path expires if it is unused for the cache's *retention period*.
+//! Updates this node's caches, keys and pins to match the directory.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,6 +1,6 @@
-//! Writes the configurations of the caches that this node owns to its *log*, the list of changes that all members
-//! replicate. `sharing` announces a new cache and `changes` changes one. `grants` sends members its keys in encrypted
-//! records (*grants*), and `escrow` deposits its *owner key*, which signs its configuration, for the administrators.
+//! Writes the configurations of the caches that this node owns to its log, and distributes their keys.
+//!
+//! A cache's *owner key* signs its configuration. The cache's creator and every administrator have that key.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

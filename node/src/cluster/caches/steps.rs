@@ -1,5 +1,5 @@
-//! Defines the steps that update a member's caches, keys and pins from the *directory* (the state that follows from all
-//! members' logs of changes), and which change needs which steps. This module does no I/O; `apply` runs them.
+//! Defines the steps that update a member's caches, keys and pins from the directory, and which change needs which
+//! steps. This module does no I/O; the `DirectoryApplier` runs them.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -25,13 +25,13 @@ pub(crate) enum ApplyStep {
     SigningKeys,
     /// Merges the changes that members have made to a cache's settings at the same time, and writes the result.
     MergeConfigs,
-    /// Sends members the keys that they are entitled to and do not have yet, each in an encrypted record (a *grant*).
+    /// Grants members the keys that they are entitled to and do not have yet.
     Grants,
     /// Saves which paths and keys private caches have ever had, so that such a path is never published by accident.
     PrivateHistory,
     /// Schedules a `Pins` step for each cache.
     AllPins,
-    /// Copies a cache's pins, which protect paths from deletion, to the store. `AllPaths` depends on them.
+    /// Copies a cache's pins to the store. `AllPaths` depends on them.
     Pins(CacheId),
     /// Starts a background comparison of all stored paths with what the directory says about them.
     AllPaths,

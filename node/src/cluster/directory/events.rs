@@ -12,11 +12,11 @@ pub(crate) enum ClusterEvent {
     PeersChanged,
     /// The set of members that store some NAR may have changed.
     HoldersChanged,
-    /// A member has gone, or has withdrawn its promise to keep a path, so that paths may need new copies.
+    /// A member has gone, or has withdrawn its promise, so that paths may need new copies.
     CopiesChanged,
-    /// Changes in the cluster's replicated state (the *directory*) were applied to the local caches.
+    /// Changes in the directory were applied to the local caches.
     DirectoryApplied,
-    /// A member that writes the S3 bucket has announced that more paths are stored there.
+    /// A keeper has announced more paths as durable.
     DurableChanged,
     /// Other members may need an update on the paths that this machine's Nix store offers.
     OfferChanged,

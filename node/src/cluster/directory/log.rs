@@ -1,5 +1,4 @@
-//! Stores the signed log of each cluster member on disk. A log is a sequence of numbered *segments* of records. A
-//! *checkpoint* is a segment that replaces all earlier ones, which are then forgotten.
+//! Stores the log of each member on disk.
 //!
 //! Each log is one file, `log/<peer id>.log`, whose format is described in [`file`](mod@file). This node's segments are
 //! *staged*: written and synced before they count as appended and are published. Other nodes' segments can be fetched
@@ -32,8 +31,7 @@ mod file;
 pub(crate) mod reserve;
 mod sync;
 
-/// The on-disk implementation of [`LogStore`]. The *replica*, the state machine that exchanges logs with peers, owns
-/// it. `DirectoryView`, which queries the cluster's state, reads and syncs it.
+/// The on-disk implementation of [`LogStore`]. The replica owns it, and `DirectoryView` reads and syncs it.
 ///
 /// Its methods read and write files, but only `open` and `sync` wait for an fsync.
 pub(crate) struct LogFiles {
@@ -42,8 +40,8 @@ pub(crate) struct LogFiles {
     /// The free disk space that only this node's own records and removals may use.
     pub(crate) reserve: DiskReserve,
     logs: BTreeMap<NodeId, LogFile>,
-    /// The other node whose file stays open until the next sync. Applying a segment's records to the cluster's state
-    /// reads its log back, and must not fail halfway because no file descriptor is free.
+    /// The other node whose file stays open until the next sync. Folding a segment reads its log back, and must not
+    /// fail halfway because no file descriptor is free.
     open: Option<NodeId>,
     /// Counts the changes of all logs, and so gives each change a number.
     change_count: u64,

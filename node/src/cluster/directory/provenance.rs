@@ -1,8 +1,5 @@
 //! Tracks which caches are entitled to a NAR's bytes, so that deduplication cannot leak private data.
 //!
-//! A member *announces* a path with a *record* in its signed log, which all members replicate. A *dot* is the id of
-//! such a record. A *manifest* is the list of a NAR's chunks, and an *object* is a NAR with one particular manifest.
-//!
 //! Chunks are shared by all caches, and a record identifies a NAR only by hashes. A writer of cache A could thus
 //! announce a NAR of the private cache B without having it, and a node that assembled it from local chunks would leak
 //! it to A's readers. Two rules prevent this:
@@ -10,8 +7,8 @@
 //! - A NAR request names a cache. It is served only if the NAR belongs to that cache or is being downloaded for it.
 //! - A path is stored only if its bytes were *supplied* for its cache: pushed to it, or sent by peers in reply to a
 //!   request that named it. Chunks that are already on this node or in the S3 bucket may be reused only if that leaks
-//!   nothing: the announcer may read all of them anyway, or a *keeper* (a member that writes the bucket) has already
-//!   applied this rule and announced the path as *durable* (stored in the bucket).
+//!   nothing: the announcer may read all of them anyway, or a keeper has already applied this rule and announced the
+//!   path as durable.
 //!
 //! So a cache's readers get only data that a contributor had or could read. This needs no extra requests but costs
 //! bandwidth: if the announcer may not read every private cache on this node, even local chunks are fetched again.
@@ -41,7 +38,8 @@ pub(crate) trait PeerAccessControl: Send + Sync + 'static {
     fn access(&self, peer: NodeId, object: &ChunkedNarId) -> PeerChunkAccess;
 }
 
-/// How much of a requested NAR (a [`ChunkedNarId`]) a peer may read.
+/// How much of a requested object a peer may read. An *object* is a NAR with one particular manifest
+/// ([`ChunkedNarId`]).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PeerChunkAccess {
     /// The peer may not even learn whether the object exists.
@@ -77,8 +75,8 @@ impl NarProvenance {
         self.supplied.lock().insert(object, (), 1, Instant::now());
     }
 
-    /// Lets the caches read the NARs of the records that a keeper's journal names as `written`. The keeper declares them
-    /// durable only afterwards, so it may have been lost in between. This call blocks.
+    /// Lets the caches read the NARs of the records that a keeper's journal names as `written`. The keeper declares
+    /// them durable only afterwards, so it may have been lost in between. This call blocks.
     pub(crate) fn trust_written(&self, mut written: Vec<RecordId>) {
         written.retain(|dot| !self.view.directory().was_declared_durable(*dot));
         if written.is_empty() {
@@ -113,7 +111,7 @@ impl NarProvenance {
         self.is_reuse_harmless(cache, &object) || self.belongs_to(cache, &object)
     }
 
-    /// Returns whether the record's zstd frames (compressed chunks) come from a member that may sign for every cache.
+    /// Returns whether the record's frames come from a member that may sign for every cache.
     ///
     /// All caches share one frame for each chunk, so any other writer could change the bytes that another cache serves.
     /// The result is false if this node has an unshared cache, since no member may sign for that. This call blocks.

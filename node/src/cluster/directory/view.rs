@@ -1,5 +1,4 @@
-//! Queries the *directory*: the cluster's caches, paths and members, as computed from the signed logs of changes that
-//! all members write. The *replica* keeps this node's copy of both. Each submodule adds the queries for one subject.
+//! Queries the directory, which the replica keeps. Each submodule adds the queries for one subject.
 //!
 //! A query may read record bodies from the log files, but it never waits for an fsync, because the replica's lock is
 //! not held during one.
@@ -41,7 +40,7 @@ pub(crate) struct DirectoryView {
     pub(crate) me: NodeId,
 }
 
-/// The log files, together with the segments (batches of records) that stay in memory because the disk is full.
+/// The log files, together with the segments that stay in memory because the disk is full.
 pub(crate) type LogStorage = MemoryFallbackLog<LogFiles>;
 
 /// The locked directory. The lock is not reentrant, so do not call a [`DirectoryView`] while this guard lives.

@@ -141,7 +141,7 @@ impl Worker for CloneWatcher {
     }
 }
 
-/// Wraps the *gate* that admits or refuses peers in the handshake, and adds the signed notes to its messages.
+/// Wraps the transport's gate, and adds the signed notes to its messages.
 pub(crate) struct CloneDetectingGate<G> {
     pub(crate) inner: G,
     pub(crate) clones: Arc<CloneTracker>,

@@ -1,8 +1,8 @@
-//! Redeems a *ticket*, which is the password for joining a cluster and names some members, for a member's credentials.
+//! Redeems a ticket for a member's credentials.
 //!
-//! The newcomer dials the ticket's addresses from a temporary network. Its *gate*, the handler of handshakes, requests
-//! admission, so a successful dial makes the node a member. A newcomer that reaches nobody can listen as well,
-//! for a member that dials it. A ticket with limited uses is accepted only by its *issuer*, the node that printed it.
+//! The newcomer dials the ticket's addresses from a temporary network. Its gate requests admission, so a successful
+//! dial makes the node a member. A newcomer that reaches nobody can listen as well, for a member that dials it. A
+//! ticket with limited uses is accepted only by the node that issued it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -275,7 +275,6 @@ const BACKOFF: Backoff = Backoff {
 /// The maximum number of addresses that are tried for one ticket, including those that refusals name.
 const ADDRESSES_MAX: usize = 12;
 
-/// The reason why this node was not admitted to a cluster.
 #[derive(Debug, Error)]
 pub(crate) enum JoinError {
     #[error(transparent)]

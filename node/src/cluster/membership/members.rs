@@ -1,12 +1,9 @@
-//! Keeps this node's certificate and its view of the members' rights. The transport's *gate* uses this state to admit
-//! or refuse peers in the handshake. An *administrator*, or issuer, is a member that has the cluster key, with which it
-//! signs certificates, tickets (passwords for joining), revocations and later changes of a member's *rights*.
-//!
-//! Rights are a role and *scopes*, which name the caches that a member may read and write. Each member publishes such
-//! statements as records in its replicated *log*, and the *directory* is the state that follows from all logs.
+//! Keeps this node's certificate and its view of the members' rights. The transport's gate uses this state to admit or
+//! refuse peers in the handshake. On an administrator, it also signs certificates, tickets, revocations and changes of
+//! rights.
 //!
 //! A *counted* ticket has limited uses, which its issuer tracks as an *invite*; an *open* one has no limit. A ticket is
-//! identified by its public key, typed as a `NodeId`. The *genesis* is the record that founded the cluster.
+//! identified by its public key, typed as a `NodeId`.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -647,7 +644,7 @@ pub(crate) fn open_ticket(
     Ticket::new(genesis, addresses, key, kind)
 }
 
-/// Creates the credentials of a cluster's founder, which has all scopes and is a keeper (it may write the S3 bucket).
+/// Creates the credentials of a cluster's founder, which has all scopes and is a keeper.
 pub(crate) fn founder(
     identity: &Identity,
     genesis: ClusterGenesis,

@@ -1,11 +1,11 @@
 //! Stores and distributes the keys of private caches.
 //!
-//! Every member has the replicated logs of all members, so the records of a private cache are *sealed* (encrypted) in
-//! them. The cache's owners derive its keys from the secret *owner seed*. They log a *grant*, which is the newest key
-//! sealed to one recipient, for every member that may read or write, and rotate the key when a recipient loses access.
+//! Every member has all logs, so the records of a private cache are sealed in them. The cache's owners derive its keys
+//! from the secret owner seed. They grant the newest key to every member that may read or write, and start a new epoch
+//! when a recipient loses access.
 //!
 //! A new key is used at once, so that a full disk cannot hide private paths. It is saved afterwards, so that records
-//! can be unsealed after a restart. Each rotation starts a new *epoch*, which numbers the keys of a cache.
+//! can be unsealed after a restart.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -32,7 +32,7 @@ use crate::sys::random::random;
 /// The read keys of the private caches that this node may read.
 ///
 /// The `LogWriter` owns it and seals records with it. The `DirectoryApplier` installs granted keys, and the
-/// `CacheConfigWriter` creates grants. The *replica*, which stores the logs, gets the same keyring. All methods block.
+/// `CacheConfigWriter` creates grants. The replica gets the same keyring. All methods block.
 pub(crate) struct PrivateCacheKeys {
     /// This node's secret key, which decrypts the grants that are sealed to it.
     pub(crate) opening_key: OpeningKey,
@@ -95,7 +95,7 @@ impl PrivateCacheKeys {
     pub(crate) fn install_granted(&self) -> Result<bool, ReaderKeyError> {
         let cluster = self.members.cluster();
         let mut has_unsealed = false;
-        // An administrator derives read keys from the *escrow*: the owner seeds that are sealed to the cluster key.
+        // An administrator derives read keys from the owner seeds in escrow.
         if let Ok(cluster_key) = self.members.admin_key() {
             for grant in &self.newer_grants(cluster_key.public(), CacheRight::Own) {
                 if let Some(key) =

@@ -1,8 +1,8 @@
-//! Creates, updates and deletes local caches to match the *directory*, the cluster's state as all members' logs
-//! describe it. To *adopt* a cache is to create or update the local cache that represents it on this node.
+//! Creates, updates and deletes local caches to match the directory. To *adopt* a cache is to create or update the
+//! local cache that represents it on this node.
 //!
 //! A cache is *detached* (made local, with `settings.left` set) when this node leaves, and *reattached* when it
-//! rejoins. A cache's *genesis* is the record that founded it, with its original name.
+//! rejoins.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -61,17 +61,17 @@ impl DirectoryApplier {
     }
 
     /// Applies the directory's settings to one local cache, unless a local change has yet to reach the log, or the
-    /// local settings *lead* (take precedence). They lead only on the cache's creator, in two cases. An older release
-    /// wrote the configuration, and merely derived it from these settings. Or this node is rejoining, may have changed
-    /// the settings while away, and no other member has made the latest change.
+    /// local settings take precedence. They do so only on the cache's creator, in two cases. An older release wrote the
+    /// configuration, and merely derived it from these settings. Or this node is rejoining, may have changed the
+    /// settings while away, and no other member has made the latest change.
     fn apply_cache(&self, id: CacheId, name: &CacheName) -> Result<(), LogChangeError> {
         let is_changing = self.configs.is_changing(id);
         // The configuration is read after `is_changing`, so that it includes this node's last change.
         let Some(mut config) = self.view.cache(id) else {
             return Ok(());
         };
-        // A change by an older release omits the keys that must have signed a pushed path, and the mark that an
-        // outsider (`tenant`) owns the cache. Both are therefore looked up across all of the cache's configurations.
+        // A change by an older release omits the keys that must have signed a pushed path, and the mark that a tenant
+        // owns the cache. Both are therefore looked up across all of the cache's configurations.
         config.required = self.view.directory().required_keys(id).cloned();
         config.tenant = self.view.directory().tenant_mark(id);
         let known = self.local.caches.find_shared(&id);
@@ -118,7 +118,7 @@ impl DirectoryApplier {
         self.configs.without_ended_keys(cache, config)
     }
 
-    /// Returns the live caches that this node's rights (`scopes`) allow it to read, with their cluster-wide names.
+    /// Returns the live caches that this node's scopes allow it to read, with their cluster-wide names.
     pub(crate) fn readable_caches(&self) -> Vec<(CacheId, CacheName, CacheConfig)> {
         let Some(me) = self.members.effective_certificate() else {
             return Vec::new();

@@ -1,6 +1,4 @@
-//! Installs the caches' signing keys that were granted to this node, and removes the signatures of retired keys. A
-//! *grant* is a record in the cluster's logs with a secret key that is *sealed* (encrypted) to one recipient: a member,
-//! or the *cluster key*, which all administrators have. A *keyless* member may write, but others sign its pushes.
+//! Installs the caches' signing keys that were granted to this node, and removes the signatures of retired keys.
 
 use attic_p2p::ids::CacheId;
 use attic_p2p::membership::sealing::OpeningKey;

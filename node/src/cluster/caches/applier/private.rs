@@ -1,5 +1,5 @@
-//! Copies the paths and keys of private caches from the cluster's logs (the members' replicated lists of changes) to
-//! this node's permanent history, which keeps those paths from being made public by accident.
+//! Copies the paths and keys of private caches from the logs to this node's permanent history, which keeps those paths
+//! from being made public by accident.
 //!
 //! The logs alone are not enough: they forget an expired path when they are compacted, and a retired key at once.
 
@@ -36,7 +36,7 @@ impl DirectoryApplier {
         })
     }
 
-    /// Adds each private cache to the history: its keys, the paths from `paths_of`, and whether an outsider owns it.
+    /// Adds each private cache to the history: its keys, the paths from `paths_of`, and whether a tenant owns it.
     ///
     /// **Errors**: the history file cannot be written. The history in memory is complete even then.
     fn remember_private(

@@ -1,5 +1,5 @@
-//! Reconciles the caches that this node had before it left the cluster, and has *reattached* (shared again) on its
-//! return. Meanwhile, members may have removed paths, and this node may have changed paths, settings and keys.
+//! Reconciles the caches that this node had before it left the cluster, and has reattached on its return. Meanwhile,
+//! members may have removed paths, and this node may have changed paths, settings and keys.
 
 use crate::cluster::caches::applier::DirectoryApplier;
 use crate::cluster::caches::applier::adopt::is_rejoining;

@@ -1,6 +1,5 @@
-//! Runs the [steps](crate::cluster::caches::steps) that update this node's caches, keys and pins from the cluster's
-//! logs (the members' replicated lists of changes). A step that fails or has to wait stays *due*, and is retried.
-//! A *pin* protects a path from deletion, and a *grant* is a log record that sends a cache's key to a member.
+//! Runs the [steps](crate::cluster::caches::steps) that update this node's caches, keys and pins from the directory. A
+//! step that fails or has to wait stays due, and is retried.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -73,7 +72,7 @@ impl DirectoryApplier {
         pass.done
     }
 
-    /// Runs the steps that these changes of the *directory* (the state that the logs yield) need, and returns them.
+    /// Runs the steps that these changes of the directory need, and returns them.
     pub(crate) fn apply_changes(&self, changes: &[DirectoryChange]) -> ApplySteps {
         let done = self.run_or_retry(changes.iter().flat_map(steps_for).collect());
         // A full disk leaves parts of the logs in memory. The retrier keeps trying to write them.
@@ -187,7 +186,7 @@ impl DirectoryApplier {
             ApplyStep::Pins(cache) => retention.copy_pins_to_store(cache)?,
             ApplyStep::AllPaths => {
                 events.send(ClusterEvent::HoldersChanged);
-                // A *sweep* compares all stored paths with their records. `retry_due` resends pending announcements.
+                // `retry_due` resends pending announcements.
                 let queue = &self.planner.promises.queue;
                 queue.request_sweep(SweepDepth::Records);
                 if self.view.is_writable() {

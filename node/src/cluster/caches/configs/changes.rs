@@ -1,9 +1,9 @@
-//! Changes the configuration of a cache. That takes its *owner key*, which its creator and every administrator have.
+//! Changes the configuration of a cache, which takes its owner key.
 //!
-//! A change goes into this node's replicated log first, and the local settings follow it as on any other member. So a
-//! crash loses no key, and concurrent changes are merged by `Directory::merged_cache`. Unless an older release wrote
-//! it, a configuration has a *history* of the keys that sign paths: when each came into use and when it *ends*
-//! (expires). `settings.left` is set from when this node leaves the cluster until it has rejoined and caught up.
+//! A change goes into this node's log first, and the local settings follow it as on any other member. So a crash loses
+//! no key, and concurrent changes are merged by `Directory::merged_cache`. Unless an older release wrote it, a
+//! configuration has a history of the keys that sign paths: when each came into use and when it ends. `settings.left`
+//! is set from when this node leaves the cluster until it has rejoined and caught up.
 
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::CacheId;

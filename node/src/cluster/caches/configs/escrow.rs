@@ -1,11 +1,10 @@
 //! Implements key escrow, which lets administrators own every cache, and caches survive the loss of all nodes.
 //!
-//! A cache's *owner key* signs its configuration. The node that creates the cache stores that key, and also publishes
-//! it in its replicated log, encrypted to the cluster key that administrators have: this record is the *escrow*.
-//! *Keepers*, the members that write the S3 bucket, copy the log there, from where `cluster rebuild` takes it.
+//! The node that creates a cache stores its owner key, and also publishes it in its log, sealed to the cluster key.
+//! Keepers copy the log to the bucket, from where `cluster rebuild` takes it.
 //!
 //! A cache that predates escrow is added when its creator starts. A private cache cannot be rebuilt without its escrow,
-//! so its paths are not reported as safe in the bucket (*durable*) until the bucket has that record.
+//! so its paths are not reported as durable until the bucket has that record.
 
 use attic_p2p::ids::CacheId;
 use attic_p2p::private::{open_escrow, put_into_escrow};
@@ -44,7 +43,7 @@ impl CacheConfigWriter {
         }
     }
 
-    /// Returns whether the cache's escrow covers the newest epoch (generation of its read key) that this node knows.
+    /// Returns whether the cache's escrow covers the newest epoch that this node knows.
     pub(crate) fn is_in_escrow(&self, cache: CacheId) -> bool {
         let cluster = self.members.view().genesis.cluster_key;
         let epoch = self.writer.keys.epoch(cache);

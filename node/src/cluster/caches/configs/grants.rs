@@ -1,9 +1,8 @@
-//! Distributes a cache's *signing key*, which signs its paths, and the *read key*, which decrypts a private cache's
-//! records. A *grant* is a record in this node's replicated log with one such key, sealed (encrypted) to one recipient.
-//! A newer key has a higher *epoch*. The methods queue the grants, and do not wait until they are written.
+//! Distributes a cache's signing key and, for a private cache, the read key that decrypts its records.
 //!
-//! Grants must be signed with the cache's *owner key*, derived from `seed`. The cache's creator has that key. It also
-//! publishes it as the *escrow*, sealed to the *cluster key* that the administrators share, so they own the cache too.
+//! A *grant* is a log record with one such key, sealed to one recipient: a member, or the cluster key. It must be
+//! signed with the cache's owner key, which is derived from `seed`. The methods queue the grants, and do not wait until
+//! they are written.
 
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::{CacheId, NodeId};
@@ -70,7 +69,7 @@ impl CacheConfigWriter {
             self.writer.keys.create_grants(&config.genesis, seed)?
         };
         // A private cache cannot be rebuilt from the S3 bucket without its escrow. That is logged first, so that a
-        // member that writes the bucket has it by the time it gets the read key.
+        // keeper has it by the time it gets the read key.
         self.put_into_escrow(&config.genesis, seed);
         self.writer.append(read_grants).detach();
         // The configuration's version is the epoch, as each new key raises it. Other changes just cause a second grant.

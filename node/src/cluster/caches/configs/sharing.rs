@@ -1,8 +1,7 @@
 //! Turns a local cache into a cache of the cluster, and revokes orphaned caches, which no member can change any more.
 //!
-//! A cache is announced in this node's *log*, which all members replicate. A random `seed` yields its owner key, which
-//! signs its configuration, and its *genesis*, the founding record that determines its id. Its paths are announced a
-//! *page* (batch) at a time, under the lock `lock_paging`. Its pins are announced with the first page.
+//! A random `seed` yields the cache's owner key and its genesis, which determines its id. Its paths are announced a
+//! page at a time, under the lock `lock_paging`. Its pins are announced with the first page.
 
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::{CacheId, NodeId};
@@ -54,7 +53,7 @@ impl CacheConfigWriter {
             .announce_next(&|cache| self.retention.announce_pins(cache))
     }
 
-    /// Announces a new cache and its quarantines (paths banned from automatic pushes), and sends members its keys.
+    /// Announces a new cache and its quarantines, and sends members its keys.
     fn announce_cache(
         &self,
         cache: &SharedCache,
@@ -100,8 +99,8 @@ impl CacheConfigWriter {
         Ok(self.owner_seed(id)?.is_some())
     }
 
-    /// Revokes an *orphaned* cache with the cluster key: all nodes that published its configuration are revoked, and
-    /// administrators have no copy (*escrow*) of its owner key. No member can change it, yet those nodes keep its keys.
+    /// Revokes an orphaned cache with the cluster key: all nodes that published its configuration are revoked, and its
+    /// owner key is not in escrow. No member can change it, yet those nodes keep its keys.
     ///
     /// **Errors**: [`LogChangeError::NotOwner`] if the cache is not orphaned, and [`LogChangeError::Orphaned`] if
     /// this node does not have the cluster key.

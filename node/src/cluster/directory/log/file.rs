@@ -1,7 +1,7 @@
 //! Reads and writes the file that stores one node's log, as a sequence of checksummed entries.
 //!
-//! **Shape**: an entry consists of the segment's length as u32 and its number as u64, both big-endian, then the first
-//! 8 bytes of the BLAKE3 of number and segment, and then the segment, which is a signed batch of records.
+//! **Shape**: an entry consists of the segment's length as u32 and its number as u64, both big-endian, then the first 8
+//! bytes of the BLAKE3 of number and segment, and then the segment.
 //!
 //! **Damage**: a *torn* tail, which an interrupted write leaves, is truncated on open. A corrupt entry stays in the
 //! file, unreadable, until a peer's copy repairs it. Later entries stay too, or this node could reuse the numbers of

@@ -1,12 +1,11 @@
-//! Keeps some disk space free, so that on a nearly full disk this node can still write its *log* (the list of its
-//! changes that the cluster replicates) and record the removals of paths that free space.
+//! Keeps some disk space free, so that on a nearly full disk this node can still write its log and record the removals
+//! of paths that free space.
 
 use std::io;
 
 use attic_store::Store;
 
-/// The free space that neither other members' logs nor this node's *checkpoints* (restatements of its entire log) may
-/// use. The default is none.
+/// The free space that neither other members' logs nor this node's checkpoints may use. The default is none.
 #[derive(Clone, Default)]
 pub(crate) struct DiskReserve {
     store: Option<Store>,

@@ -1,7 +1,8 @@
-//! Syncs the files of the cluster members' logs to disk while other threads keep reading and appending to them. A log
-//! is a series of *segments* (batches of records). A *rewritten* log is a compacted or repaired copy, which replaces
-//! the original file once it is synced. This node's next segment must be on disk before peers see it. So its writer
-//! leaves it in `staged`, this module writes it and stores a `result`, and only then does the writer `append` it.
+//! Syncs the log files to disk while other threads keep reading and appending to them.
+//!
+//! A *rewritten* log is a compacted or repaired copy, which replaces the original file once it is synced. This node's
+//! next segment must be on disk before peers see it. So its writer leaves it in `staged`, this module writes it and
+//! stores a `result`, and only then does the writer `append` it.
 //!
 //! Each function calls `lock` to get the logs, and releases them before it waits for the disk. Only one of them may run
 //! at a time. `at(node, seq)` labels an error with a log and a segment, or with 0 for no particular segment.

@@ -12,7 +12,6 @@ fn node(n: u8) -> NodeId {
     Identity::from_seed([n; 32]).node_id()
 }
 
-/// A segment containing `text`.
 fn segment(author: u8, seq: u64, text: impl AsRef<[u8]>) -> Bytes {
     let cluster = ClusterId::from_bytes([1; 16]);
     let position = SegmentPosition {

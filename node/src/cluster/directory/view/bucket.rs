@@ -1,6 +1,4 @@
-//! Queries the cluster's replicated state about the S3 bucket. A *keeper* is a member that may write the bucket, and a
-//! *durable* path is one that a keeper has written there. A *dot* is a [`RecordId`]: the position of a record in its
-//! author's log. A record is *live* until it is removed or replaced, and its *manifest* lists the chunks of its NAR.
+//! Queries the directory about keepers and durable paths.
 
 use std::collections::HashMap;
 use std::ops::RangeInclusive;
@@ -116,8 +114,8 @@ impl DirectoryView {
                 .is_some_and(|record| !bucket.has(&record.manifest))
     }
 
-    /// Returns whether this node's record for a path is durable or, if it has none, any record is. If the path
-    /// has several versions (different NARs), only the one that is served counts.
+    /// Returns whether this node's record for a path is durable or, if it has none, any record is. If the path has
+    /// several versions, only the one that is served counts.
     pub(crate) fn was_made_durable(&self, cache: CacheId, hash: StorePathHash) -> bool {
         let mut dots = self.dots(cache, &hash);
         let has_several_versions =

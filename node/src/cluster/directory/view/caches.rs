@@ -1,5 +1,4 @@
-//! Queries the *directory* (the cluster's replicated state) about caches and their *grants*: records that carry one of
-//! a cache's keys, sealed (encrypted) to one member. A grant's *epoch* grows whenever that key is replaced.
+//! Queries the directory about caches and their grants.
 
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::record::{CacheConfig, CacheRight};
@@ -8,7 +7,6 @@ use attic_store::CacheName;
 use crate::cluster::directory::view::DirectoryView;
 
 impl DirectoryView {
-    /// Returns the cluster's caches, each with its id, current name and configuration.
     pub(crate) fn caches(&self) -> Vec<(CacheId, CacheName, CacheConfig)> {
         let directory = self.directory();
         let caches = directory.caches().into_iter();

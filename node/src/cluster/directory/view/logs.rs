@@ -1,6 +1,4 @@
-//! Queries how complete this node's copies of the members' logs are. A log is a member's list of changes, in numbered
-//! *segments*. The *journal* is the copy of all logs in the S3 bucket. The *replica* stores the logs and exchanges them
-//! with peers, and the *directory* is the cluster's state that follows from them.
+//! Queries how complete this node's copies of the members' logs are.
 
 use std::collections::BTreeMap;
 
@@ -68,8 +66,8 @@ impl DirectoryView {
         directory.seq(node) < seq && !directory.has_forked(node) && !directory.is_forgotten(node)
     }
 
-    /// Returns the time for a use of a path: this node's clock, unless the logs show that it is behind. One member whose
-    /// clock is ahead does not count, unless this node's own log is ahead of its clock too.
+    /// Returns the time for a use of a path: this node's clock, unless the logs show that it is behind. One member
+    /// whose clock is ahead does not count, unless this node's own log is ahead of its clock too.
     pub(crate) fn time_of_use(&self, now: u64) -> u64 {
         let directory = self.directory();
         let written_at = |node| directory.hlc(node) / 1000;

@@ -1,5 +1,4 @@
-//! Queries the *directory* (the state that follows from all members' signed logs) about current and former members. A
-//! member's *presence* is the daily heartbeat in which it announces its status and abilities.
+//! Queries the directory about current and former members.
 
 use attic_p2p::ids::NodeId;
 use attic_p2p::membership::certificate::Certificate;
@@ -77,7 +76,7 @@ impl DirectoryView {
         self.directory().is_temporary(node)
     }
 
-    /// Returns whether a node has *forked* its log: signed two different continuations, as a cloned machine does.
+    /// Returns whether a node has signed two different continuations of its log, as a cloned machine does.
     pub(crate) fn has_forked(&self, node: NodeId) -> bool {
         self.directory().has_forked(node)
     }

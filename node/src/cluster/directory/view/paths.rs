@@ -1,8 +1,4 @@
-//! Queries the *directory* (the state that follows from all members' logs) about the records that announce paths, and
-//! about *holders*: the members that have a path's NAR. A record is *live* until it is removed or replaced.
-//!
-//! A *dot* is a [`RecordId`]: the position of a record in its author's log. A *version* is a path with one specific
-//! NAR, which a [`NarTag`], a short form of its hash, identifies.
+//! Queries the directory about the records that announce paths, and about the holders of their NARs.
 
 use attic_p2p::directory::{PathStatus, PushResponsibility};
 use attic_p2p::ids::{CacheId, NodeId, RecordId};

@@ -1,6 +1,5 @@
-//! Queries the *directory* (the state that follows from all members' logs) about the lifetime of paths: the *pins* that
-//! protect them from expiry, their last use, and the *tombstones* that record their removal. A member *announces* a
-//! path by adding a *record* to its log. A path may have several records, and a removal lists the ids of all of them.
+//! Queries the directory about the lifetime of paths: their pins, their last use, and their tombstones. A path may have
+//! several records, and a removal lists the ids of all of them.
 
 use std::collections::BTreeSet;
 
@@ -42,8 +41,8 @@ impl DirectoryView {
         self.read(|directory, log| directory.removal_targets(log, key, now))
     }
 
-    /// Returns a path's records that only *renew* (sign or announce again) a removed push, and those that the
-    /// `quarantine` command has barred. This release ignores them, but older ones would serve them until removed.
+    /// Returns a path's records that only sign or announce a removed push again, and those that the `quarantine`
+    /// command has barred. This release ignores them, but older ones would serve them until removed.
     pub(crate) fn stale_renewals(
         &self,
         cache: CacheId,
@@ -100,7 +99,7 @@ impl DirectoryView {
         self.directory().touched_at(cache, *hash)
     }
 
-    /// Returns the pins of a cache, each with the id (`dot`) of the record that set it.
+    /// Returns the pins of a cache, each with the dot of the record that set it.
     pub(crate) fn pins(&self, cache: CacheId) -> Vec<(RecordId, Pin)> {
         let directory = self.directory();
         let pins = directory.pins(cache).into_iter();

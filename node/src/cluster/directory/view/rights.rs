@@ -1,5 +1,5 @@
-//! Queries the cluster's replicated state about rights: who may read, write or sign for a cache, and who revoked a
-//! token. A member's *scopes* are name patterns, which are matched against a cache's original name (`genesis.name`).
+//! Queries the directory about rights: who may read, write or sign for a cache, and who revoked a token. A member's
+//! scopes are matched against a cache's original name (`genesis.name`).
 
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::membership::scopes::{CachePattern, Scopes};
