@@ -1,11 +1,11 @@
-//! Manages the store paths that this node shares with its cluster, whose members exchange records in replicated logs.
+//! Manages the store paths that this node shares with its cluster.
 //!
 //! - [`announce`] writes the records of paths, and [`outbox`] keeps them across a crash until then. [`flush`] waits
 //!   until peers have them. [`attachments`] and [`debug_links`] announce build logs, realisations and debug links.
 //! - [`planner`] decides what to do with each stored path, from the state that [`inspector`] gathers. [`queue`] has the
 //!   paths to plan again, and [`expected_records`] those whose record is still on its way.
-//! - [`promises`] tracks the paths that this node has committed to keep, and [`eviction`] decides which it may drop.
-//!   [`retention`] pins and expires paths, and [`sole_copies`] finds those that no other member has.
+//! - [`promises`] tracks this node's promises, and [`eviction`] decides which paths it may drop. [`retention`] pins and
+//!   expires paths, and [`sole_copies`] finds those that no other member has.
 
 pub(crate) mod announce;
 pub(crate) mod attachments;

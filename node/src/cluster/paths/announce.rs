@@ -1,9 +1,8 @@
-//! Announces this node's paths, and their removal, by appending records to its *log*, which all members replicate. The
-//! *directory* (`view`) is the state that follows from all logs. With a path goes a *promise* to keep a copy.
+//! Announces this node's paths, each with a promise, and their removal.
 //!
-//! A path is added to the [outbox](Outbox), a file of pending announcements, then committed to the store, announced,
-//! and cleared from the outbox once the log has it. A node without write access announces nothing, since peers would
-//! ignore it. Paths of a private cache stay in the outbox until the key that encrypts their records is available.
+//! A path is added to the [outbox](Outbox), then committed to the store, announced, and cleared from the outbox once
+//! the log has it. A node without write access announces nothing, since peers would ignore it. Paths of a private cache
+//! stay in the outbox until the key that encrypts their records is available.
 //!
 //! Pushing an existing path announces it again, even if this node announced it before. A concurrent removal may cover
 //! all earlier records, and the new push must survive it. So each push gets its own record, unless that of an earlier
@@ -12,8 +11,7 @@
 //! their records are written together. A client that pushes faster than the log is written waits.
 //!
 //! Any announcement that is not a push is a [repeat](AnnounceCause::Repeated). It is written only if the cluster has
-//! neither the path nor a removal since its push; an expiry does not count as a removal. The submodules announce a
-//! newly shared cache ([`paged`]), removals and the list of stored NARs, and connect local caches (`publishing`).
+//! neither the path nor a removal since its push; an expiry does not count as a removal.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -116,7 +114,7 @@ impl PathAnnouncer {
         outbox.add(cache, hashes, end, cause, &quarantines)
     }
 
-    /// Returns the times of the *quarantines* (removals that block automatic pushes) that a push of these paths lifts.
+    /// Returns the times of the quarantines that a push of these paths lifts.
     fn lifted_quarantines(
         &self,
         cache: CacheId,
@@ -216,7 +214,7 @@ impl PathAnnouncer {
             PathStatus::Alive(_) | PathStatus::Unverified => {
                 self.announce_nar(cache, &record.info.nar_hash)
             }
-            // Another NAR (`rival`) has replaced this one, but no member or S3 bucket keeps it, so this one returns.
+            // A rival has replaced this NAR, but neither a member nor the bucket keeps it, so this one returns.
             PathStatus::Replaced(_, rival) if !self.promises.rival(&rival).is_kept => {
                 record.used_at = record.used_at.max(rival.used_at);
                 return Ok(Some(record));
@@ -232,7 +230,7 @@ impl PathAnnouncer {
         Ok(None)
     }
 
-    /// Appends path records to the log, after a `Have` record ("this node stores these NARs") and a promise for them.
+    /// Appends path records to the log, after a `Have` record and a promise for them.
     fn append_paths(&self, cache: &SharedCache, paths: Vec<PathRecord>) {
         let mut nars = Vec::new();
         let mut versions = Vec::new();

@@ -1,8 +1,7 @@
-//! Announces and tracks *attachments*: the build logs and realisations of the cluster's paths, stored as *blobs*.
+//! Announces and tracks the attachments of the cluster's paths.
 //!
-//! A member that may write the cache announces each attachment, with its hash, in its replicated log. The *directory*
-//! is the state of all such logs. Every member that has *promised* there to keep the path fetches the attachment, and
-//! any member may serve it. An attachment is deleted with its path.
+//! A member that may write the cache announces each attachment with its hash. Every member that has promised the path
+//! fetches the attachment, and any member may serve it. An attachment is deleted with its path.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

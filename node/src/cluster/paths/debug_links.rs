@@ -1,8 +1,8 @@
 //! Announces and finds the links from an ELF build id to its debug information. All functions here block.
 //!
 //! A link is the small JSON object `debuginfo/<build id>.debug` (its `key`), which names a file in a NAR. It can be
-//! derived from its build id and its store path, so members exchange only an `Attachment` record in their replicated
-//! logs, which lives as long as the path. Members that run an older release ignore such records.
+//! derived from its build id and its store path, so members exchange only an `Attachment` record in their logs, which
+//! lives as long as the path. Members that run an older release ignore such records.
 
 use attic_p2p::ids::CacheId;
 use attic_p2p::record::{Attachment, Record};

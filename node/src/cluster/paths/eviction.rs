@@ -1,8 +1,8 @@
 //! Decides which paths this node may evict. [`may_evict`] is the rule, and the other functions gather its inputs.
 //!
 //! The store itself picks the least recently used unpinned paths, and checks each through `jobs/eviction_guard.rs`. A
-//! member that has *promised* a path has recorded in its replicated log that it keeps a copy, until another member or
-//! the cluster's S3 bucket has one. A path that an *upstream* cache has signed can always be fetched again.
+//! promised path is kept until another member or the bucket has a copy. A path that an upstream has signed can always
+//! be fetched again.
 
 use attic_p2p::ids::CacheId;
 use attic_store::record::PathRow;

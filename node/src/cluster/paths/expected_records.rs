@@ -9,7 +9,8 @@ use parking_lot::Mutex;
 use crate::cluster::directory::view::PathKey;
 use crate::sys::expiring_map::{ExpiringMap, expiring_map};
 
-/// A bounded set of paths whose record should arrive soon. `fetch/download/publish.rs` adds to it, and the planner reads it.
+/// A bounded set of paths whose record should arrive soon. `fetch/download/publish.rs` adds to it, and the planner
+/// reads it.
 pub(crate) struct PathsAwaitingRecord(Mutex<ExpiringMap<PathKey, ()>>);
 
 impl Default for PathsAwaitingRecord {

@@ -1,5 +1,4 @@
-//! Waits until other members have received this node's *log*, or until this node has received theirs. A log lists one
-//! member's changes (records) in numbered *segments*; its *tip* is the latest segment that a node has of it.
+//! Waits until other members have received this node's log, or until this node has received theirs.
 //!
 //! A node must deliver its last records before it stops or leaves, because peers cannot request them afterwards.
 //! The last record of a leaving node announces its departure, so that the members no longer wait for it.

@@ -1,8 +1,8 @@
 //! Gathers a path's state as the input of [`attic_p2p::copies::plan()`], which decides whether to announce, copy or
-//! delete it. The state compares the store with the *directory*, which is what the members' replicated logs say. A
-//! *version* is the path with one particular NAR, and a *promise* is a member's record that it keeps a version.
-//! *Attachments* are build logs and realisations, and a *dot* is the id of a record. The logs forget a removal when its
-//! *tombstone* expires, so a node that was away for longer cannot tell a removed path from an unannounced one.
+//! delete it. The state compares the store with the directory.
+//!
+//! The logs forget a removal when its tombstone expires, so a node that was away for longer cannot tell a removed path
+//! from an unannounced one.
 
 use attic_p2p::copies::{
     PathMismatch, PathPlanInputs, PlanTrigger, RejoinedPathOrigin, ReplacedVersion, StoredPath,
@@ -104,7 +104,7 @@ impl PathInspector<'_> {
     /// Describes how a stored path disagrees with the directory: `status`, plus the inputs that the plan needs then. An
     /// `Alive` path gets here only if its signatures differ, and an `Unverified` one has a record whose key may be yet
     /// to arrive. An `Unrecorded` one is in no log, and `is_doubtful` if it may have been removed while this node was
-    /// away. A `Replaced` one has lost to a *rival*, another version of the path.
+    /// away. A `Replaced` one has lost to a rival.
     fn mismatch(&self, row: &PathRow, status: PathStatus) -> Result<PathMismatch, StoreError> {
         let cache = self.cache;
         let PathVersion { hash, nar } = PathVersion::of(&row.info);

@@ -1,11 +1,11 @@
-//! A file that lists the locally published paths that may not have been announced to the cluster yet.
+//! The *outbox* is a file that lists the locally published paths that may not have been announced to the cluster yet.
 //!
-//! To announce a path is to write its record to this node's replicated *log*. A path is added here before its commit to
-//! the store, and cleared once the log has it, so a crash loses no announcement. Hence a stored path that is neither
-//! announced nor listed here must have been removed from the cluster's cache.
+//! A path is added here before its commit to the store, and cleared once the log has it, so a crash loses no
+//! announcement. Hence a stored path that is neither announced nor listed here must have been removed from the
+//! cluster's cache.
 //!
 //! Only a record that is logged after an entry was added clears it: a removal that has yet to arrive may cancel the
-//! path's earlier records. A *quarantine* is a removal that also blocks automatic pushes, until a push *lifts* it.
+//! path's earlier records.
 //!
 //! **Shape** of `cluster/outbox`: one change on each line. A partially written last line is ignored.
 //!
@@ -41,7 +41,6 @@ pub(crate) struct Outbox {
     lines: usize,
 }
 
-/// The in-memory contents of an [`Outbox`].
 #[derive(Default)]
 pub(crate) struct OutboxEntries {
     paths: BTreeMap<PathKey, OutboxEntry>,
@@ -51,7 +50,7 @@ pub(crate) struct OutboxEntries {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 struct OutboxEntry {
-    /// The end of this node's log (the number of its last batch of records) when the path was added.
+    /// The number of the last segment of this node's log when the path was added.
     end: u64,
     cause: AnnounceCause,
     /// The Unix time of the quarantine that this node had seen at the push, and that the push thus lifts, or 0.
@@ -126,7 +125,7 @@ impl Outbox {
         Ok(changed.into_iter().map(|((_, hash), _)| hash).collect())
     }
 
-    /// Durably marks all paths of a cache as pending, with a single *cache-wide* entry.
+    /// Durably marks all paths of a cache as pending, with a single cache-wide entry.
     pub(crate) fn mark_all_pending(&mut self, cache: CacheId) -> io::Result<()> {
         self.write(&format!("*{cache}\n"), 1)?;
         self.file.sync_data()?;

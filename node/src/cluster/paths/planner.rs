@@ -1,7 +1,4 @@
-//! Runs [`plan`] on this node's paths, and executes the resulting actions that need no other member. A plan compares a
-//! stored path with the *directory*, the state that follows from the records in all members' replicated logs. A
-//! *promise* is this node's record that it keeps a path, and *attachments* are a path's build logs and realisations. To
-//! *announce* a path is to write its record. The *outbox* lists the paths that wait for that.
+//! Runs [`plan`] on this node's paths, and executes the resulting actions that need no other member.
 //!
 //! Call [`PathPlanner::plan_changed_paths`] when paths have changed. It deletes and announces at once, and queues the
 //! paths that need the network. The [jobs](crate::jobs::copies) plan those again, and execute the remaining actions.
@@ -230,8 +227,8 @@ impl PathPlanner {
         self.unrecorded.lock().len() as u64
     }
 
-    /// Returns `None` while the cluster ignores this node's log (it has *forked* into conflicting versions, or belongs
-    /// to an ended CI job and is *forgotten*), or the node had `left` and the cache awaits [`rejoin`](Self::rejoin).
+    /// Returns `None` while the cluster ignores this node's log (it has forked, or belongs to an ended CI job and is
+    /// forgotten), or the node had `left` and the cache awaits [`rejoin`](Self::rejoin).
     fn cache_to_plan(&self, id: CacheId) -> Option<SharedCache> {
         let ClusterContext { local, view, .. } = &self.context;
         let cache = local.caches.find_shared(&id)?;
@@ -306,7 +303,7 @@ impl PathPlanner {
                 self.unrecorded.lock().insert((cache.id, hash));
             }
             (PathAction::RemoveRival(record), _) => {
-                // A *rival* is another NAR of the path that has won. No member has this one, so its record is removed.
+                // A rival has won. No member has this version, so its record is removed.
                 let reason = RemovalReason::Expired;
                 self.announcer.remove_records(&[record], reason).detach();
             }

@@ -1,9 +1,5 @@
-//! Tracks this node's *promises*: records in its replicated log by which it commits to keep a path until another member
-//! or the S3 bucket has it. Only promised copies count. The *directory* is the state that follows from all logs.
-//!
-//! A promise covers one *version* of a path, which is the path with one particular NAR. In a *handover*, another member
-//! (the *successor*) promises the version, so that this node can withdraw its own promise. A *tag* is a version's id.
-//! A *sweep* is a background scan of all paths, which also finds promises that must be withdrawn.
+//! Tracks this node's promises. A promise covers one version of a path, and binds this node until another member or the
+//! bucket has it. Only promised copies count.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -47,8 +43,8 @@ pub(crate) mod shortage;
 /// Gives and withdraws this node's promises. It keeps the changes that have not reached the log yet, and what the node
 /// has learnt about other copies. None of that is on disk. The methods block, unless they are async.
 ///
-/// A pushed path is promised when it is *announced* (recorded in the log), and any other when the node is asked to keep
-/// it. Code that deletes or replaces a path withdraws the promise. The workers in `jobs/copies` make the other calls.
+/// A pushed path is promised when it is announced, and any other when the node is asked to keep it. Code that deletes
+/// or replaces a path withdraws the promise. The workers in `jobs/copies` make the other calls.
 ///
 /// These invariants always hold:
 ///
@@ -185,7 +181,7 @@ impl PromiseLedger {
         is_unlogged || self.is_promised(cache, row)
     }
 
-    /// Returns the availability of the *rival* in `record`: a version of the path that wins over the one stored here.
+    /// Returns the availability of the rival in `record`, which wins over the version stored here.
     pub(crate) fn rival(&self, record: &PathRecord) -> RivalAvailability {
         let version = PathVersion::of(&record.info);
         let members = self.copy_counter(record.cache).members;

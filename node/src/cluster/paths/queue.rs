@@ -1,5 +1,5 @@
 //! Queues the paths for which this node must decide again whether to copy, announce or delete them. It also queues the
-//! requests for a *sweep*, which is a scan of all paths. A sweep's depth says how much it compares.
+//! requests for a sweep, whose depth says how much it compares.
 //!
 //! The queue only makes work happen sooner. A sweep finds the same paths by comparing the store with the cluster's
 //! records, so nothing is lost when the queue is full or the node stops.

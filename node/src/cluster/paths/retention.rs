@@ -1,6 +1,5 @@
-//! Decides how long the cluster's paths stay. A pin ([`pins`]) is a name that protects a path and its closure. Any
-//! other path expires on all members when its last push or read ([`uses`]) is older than the cache's retention period.
-//! Members *announce* pins and uses to each other in their replicated logs.
+//! Decides how long the cluster's paths stay. Unless a pin ([`pins`]) protects it, a path expires on all members when
+//! its last push or read ([`uses`]) is older than the cache's retention period.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
@@ -64,7 +63,6 @@ impl HasLogWriter for PathRetention {
     }
 }
 
-/// A reason to keep a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum RetentionReason {
     /// The path was recently used, is referenced by a recently used path, or is pinned.

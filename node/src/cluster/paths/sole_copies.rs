@@ -1,5 +1,4 @@
-//! Finds the paths of which this node has the only copy, or that no *server* (a member that keeps every path) has. The
-//! *directory*, the state of the members' replicated logs, tells which members have *promised* to keep a path.
+//! Finds the paths of which this node has the only copy, or that no server has.
 
 use std::collections::BTreeSet;
 

@@ -1,5 +1,4 @@
-//! Defines the error of operations that change a cache of the cluster, or its paths. They append records to this node's
-//! *log*, which all members replicate. The *outbox* is the file of paths that still wait for their record.
+//! Defines the error of operations that change a cache of the cluster, or its paths, through this node's log.
 
 use std::io;
 

@@ -1,10 +1,8 @@
-//! Runs the *replica*, the state machine that stores and replicates the logs of all members. This task feeds it network
-//! events and new records, and performs the actions that it returns. A log lists one member's changes (records) in
-//! *segments*, which spread by gossip and through the S3 bucket. The *directory* is the state that follows from them.
+//! Runs the replica. This task feeds it network events and new records, and performs the actions that it returns.
 //!
 //! The replica is behind a lock that queries take as well. Handling an event reads and writes files, so events run on a
-//! blocking thread, one at a time and in order. Another thread flushes the logs to disk meanwhile (`sync_due`). A
-//! *sync* with a peer is something else: it compares the logs of two nodes, and fetches the missing segments.
+//! blocking thread, one at a time and in order. Another thread flushes the logs to disk meanwhile (`sync_due`). A sync
+//! with a peer is something else: it compares the logs of two nodes, and fetches the missing segments.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};

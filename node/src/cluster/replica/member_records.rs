@@ -1,6 +1,5 @@
-//! Writes the records about this member to its *log*, the signed list of its changes that all members replicate: its
-//! certificate, its heartbeat (`Presence`), its departure, and the tokens that it has revoked. The *directory* is the
-//! state that results from all logs, so it shows what is published already.
+//! Writes the records about this member to its log: its certificate, its heartbeat (`Presence`), its departure, and the
+//! tokens that it has revoked.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,7 +1,4 @@
-//! Appends records to this node's *log*, the signed list of its changes that all members replicate.
-//!
-//! The *replica* is the task that writes this log and receives the others, in signed batches called *segments*. It
-//! applies all records to the *directory*, the cluster's state as this node knows it.
+//! Appends records to this node's log.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,8 +20,8 @@ use crate::sys::task::blocking;
 /// The handle through which all components append to this node's log.
 ///
 /// It queues records for the replica's task in the order of the calls, and returns a [`PendingCommit`] for each call.
-/// `append_for` encrypts (*seals*) the records of a private cache, so that only its readers can open them. The methods
-/// that are not async may block, so async code calls them through [`HasLogWriter::blocking`].
+/// `append_for` seals the records of a private cache, so that only its readers can open them. The methods that are not
+/// async may block, so async code calls them through [`HasLogWriter::blocking`].
 pub(crate) struct LogWriter {
     pub(crate) keys: PrivateCacheKeys,
     records: mpsc::Sender<RecordBatch>,
@@ -71,8 +68,7 @@ impl LogWriter {
         }
     }
 
-    /// Announces that the S3 bucket has the paths that these records published. It does not wait for the log, because
-    /// the member that uploads to the bucket repeats a lost announcement.
+    /// Announces the records as durable. It does not wait for the log, because the keeper repeats a lost announcement.
     pub(crate) fn append_durable(&self, ids: &[RecordId]) {
         for ids in ids.chunks(DURABLE_MAX) {
             self.append(vec![Record::Durable(ids.to_vec())]).detach();
@@ -184,7 +180,6 @@ impl PendingCommit {
     pub(crate) fn detach(self) {}
 }
 
-/// The reason why appended records are not in the log.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub(crate) enum CommitError {
     #[error("the cluster's log has refused the change: see `attic-node status` and the node's log")]

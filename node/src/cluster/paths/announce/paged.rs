@@ -1,8 +1,8 @@
-//! Announces all paths of a cache that is new to the cluster, by writing their records to this node's replicated log.
+//! Announces all paths of a cache that is new to the cluster.
 //!
-//! It works a page at a time, in the order of hashes. The *outbox*, the file of pending announcements, stores each
-//! cache's *cursor*, so a restart resumes the work: the last hash done, or `None` before the first page. `pending` is
-//! the outbox's copy in memory. The caller announces the first page, and [`crate::jobs::member::announce`] the rest.
+//! It works a page at a time, in the order of hashes. The outbox stores each cache's cursor, so a restart resumes the
+//! work. The cursor is the last hash done, or `None` before the first page. `pending` is the outbox's copy in memory.
+//! The caller announces the first page, and [`crate::jobs::member::announce`] the rest.
 
 use attic_p2p::ids::CacheId;
 use attic_store::StorePathHash;
@@ -12,7 +12,7 @@ use crate::caches::SharedCache;
 use crate::cluster::paths::announce::PathAnnouncer;
 use crate::cluster::replica::change_error::LogChangeError;
 
-/// A callback that announces a cache's pins, which protect paths from deletion. It is called with the first page.
+/// A callback that announces a cache's pins. It is called with the first page.
 pub(crate) type AnnouncePinsFn<'a> = &'a dyn Fn(&SharedCache) -> Result<(), LogChangeError>;
 
 /// A guard with exclusive access to the page cursors, so that two callers cannot announce pages at the same time.

@@ -1,8 +1,4 @@
 //! Implements [`ClusterPublishing`], through which a local cache queries the cluster and announces its pushed paths.
-//!
-//! Each member appends *records* of its changes to its log, and the *directory* (`view`) is the state of all logs. A
-//! *version* is one NAR of a path, named by a short hash (`NarTag`). A *quarantine* is a removal that automatic pushes
-//! must not undo. The *outbox* is a file that lists paths until they are announced, so that a crash loses none.
 
 use std::io;
 
@@ -94,8 +90,8 @@ impl ClusterPublishing for PathAnnouncer {
     }
 
     fn is_awaiting_read_key(&self) -> bool {
-        // A private cache's records, even its name, are encrypted with its *read key*. Caches whose key this node lacks
-        // are called unopened or undecrypted. An administrator never waits, since it can derive every such key.
+        // A private cache's records, even its name, are encrypted with its read key. An administrator never waits,
+        // since it can derive every such key.
         if self.view.count_unopened_caches() == 0 || self.members.is_admin() {
             return false;
         }
@@ -103,9 +99,9 @@ impl ClusterPublishing for PathAnnouncer {
             return false;
         };
         let directory = self.view.directory();
-        // An administrator sends (*grants*) a member all its keys once it knows of it, so no more will come. Only a
-        // temporary member (a CI job) starts before they arrive. A key can be due only if this node's rights (`scopes`)
-        // have a wildcard or name an unknown cache, since either may mean an undecrypted one.
+        // An administrator grants a member all its keys once it knows of it, so no more will come. Only a CI job starts
+        // before they arrive. A key can be due only if this node's scopes have a wildcard or name an unknown cache,
+        // since either may mean an undecrypted one.
         let has_all_grants =
             directory.is_known_to_admin(self.view.me) && !directory.is_temporary(self.view.me);
         !has_all_grants && directory.may_cover_undecrypted(&certificate.scopes)

@@ -1,9 +1,8 @@
 //! Removes paths from the cluster when a user requests it, and deletes this node's copies of removed paths.
 //!
-//! A removal is two records in this node's replicated log. A `Remove` cancels the records that announced the path, by
-//! their ids (*dots*). A *tombstone* names the path and a time, so that members do not announce earlier pushes again. A
-//! *quarantine* is a removal that also blocks automatic pushes, and its tombstone lists the known NARs (*versions*).
-//! The *directory* is the state derived from all members' logs, and the *outbox* lists the paths yet to be announced.
+//! A removal is two records in this node's log. A `Remove` cancels the records that announced the path, by their dots.
+//! A tombstone names the path and a time, so that members do not announce earlier pushes again. The tombstone of a
+//! quarantine also lists the known versions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -25,7 +24,7 @@ use crate::local_node::removals::{QuarantineTimes, QuarantinedVersions};
 type VersionsByPath = BTreeMap<StorePathHash, BTreeSet<NarTag>>;
 
 impl PathAnnouncer {
-    /// Removes paths from the cluster, and returns once the log has the removal. `rows` are their local store entries.
+    /// Removes paths from the cluster, and returns once the log has the removal.
     pub(crate) fn remove(
         &self,
         cache: &SharedCache,
@@ -163,7 +162,7 @@ impl PathAnnouncer {
     }
 
     /// Completes a removal in a cluster with older releases, which know no tombstones. If one of them removed the path,
-    /// this adds the tombstone. It also removes the *stale* records, which only they still serve: those that repeat a
+    /// this adds the tombstone. It also removes the stale records, which only they still serve: those that repeat a
     /// removed push or are under quarantine. Without the right to write the cache, a node removes only its own records.
     pub(crate) fn complete_legacy_removal(&self, id: CacheId, hash: &StorePathHash) {
         let stale = self.view.stale_renewals(id, hash);
@@ -187,7 +186,7 @@ impl PathAnnouncer {
     }
 
     /// Deletes a stored path, unless it is being pushed, or its `status` in the directory has changed since the caller
-    /// read it. It then withdraws this node's *promise* to the cluster to keep a copy. Returns whether it is gone.
+    /// read it. It then withdraws this node's promise. Returns whether it is gone.
     pub(crate) fn delete_row(
         &self,
         cache: &SharedCache,

@@ -1,5 +1,5 @@
-//! Announces in this node's replicated log which NARs it stores: `Have` adds their short hashes (*tags*), and `Release`
-//! retracts them. This tells members where they can download a NAR, but does not oblige this node to keep it.
+//! Announces which NARs this node stores: `Have` adds their tags, and `Release` retracts them. This tells members where
+//! they can download a NAR, but does not oblige this node to keep it.
 
 use attic_p2p::record::{NarTag, Record};
 use attic_store::{NarHash, StoreError};

@@ -1,8 +1,8 @@
 //! Checks that the S3 bucket really still has paths, before this node gives up its own copies of them.
 //!
 //! A node with access to the bucket checks it directly when the store is about to evict the paths. Any other node
-//! queries a *keeper* (a member that writes the bucket) when it tries to pass its copies on in a *handover*. It cannot
-//! rely on a keeper being online when it needs space, so until the handover it keeps such a path like any other.
+//! queries a keeper when it tries to hand its copies over. It cannot rely on a keeper being online when it needs space,
+//! so until the handover it keeps such a path like any other.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, mpsc};
@@ -24,7 +24,7 @@ use crate::cluster::network::request::FindInBucket;
 use crate::sys::task::blocking;
 
 /// Runs these checks for eviction, handover and leaving, and caches the results. Only a recent result can clear a path
-/// for eviction. A keeper's earlier record that the path is *durable* (in the bucket) is necessary, but never enough.
+/// for eviction. A keeper's earlier record that the path is durable is necessary, but never enough.
 pub(crate) struct BucketCopyChecker {
     context: ClusterContext,
     runtime: Handle,
@@ -195,8 +195,8 @@ impl BucketCopyChecker {
     }
 }
 
-/// Returns the paths whose current NAR is complete in this node's bucket. `found_packs` collects the *packs* (the
-/// objects that contain chunks) that were found, so that no pack is requested twice.
+/// Returns the paths whose current NAR is complete in this node's bucket. `found_packs` collects the packs that were
+/// found, so that no pack is requested twice.
 pub(crate) async fn find_in_bucket(
     context: &ClusterContext,
     paths: Vec<PathKey>,
@@ -222,7 +222,7 @@ fn nars_to_confirm(
         let Some(record) = context.view.path(path.0, &path.1) else {
             continue;
         };
-        // A local manifest (the list of chunks) saves a download, unless the record's was compressed differently.
+        // A local manifest saves a download, unless the record's was compressed differently.
         let stored = context.local.store.manifest(&record.info.nar_hash);
         let manifest = stored.ok().flatten();
         let manifest = manifest.filter(|own| ManifestId::of(&own.encode()) == record.manifest);

@@ -1,7 +1,7 @@
-//! Tracks how much of the store's size cap is free for *promises*, by which this node commits to keep a copy of a path
-//! for the cluster, and frees space for incoming pushes. All sizes are in bytes.
+//! Tracks how much of the store's size cap is free for promises, and frees space for incoming pushes. All sizes are in
+//! bytes.
 //!
-//! *Protected* bytes may not be evicted. The handover job frees them in *rounds*, by moving promises to other members.
+//! *Protected* bytes may not be evicted. The handover job frees them in rounds, by moving promises to other members.
 
 use std::time::{Duration, Instant};
 

@@ -1,6 +1,5 @@
-//! Remembers which paths *legacy* members keep. Other members *promise* to keep a path with a record in their
-//! replicated log. A legacy member runs an older release that cannot, so this node queries it, and trusts the reply for
-//! a while. Replies are not persisted.
+//! Remembers which paths legacy members keep. A *legacy* member runs an older release that cannot log promises, so this
+//! node queries it, and trusts the reply for a while. Replies are not persisted.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -68,7 +67,6 @@ impl LegacyCopies {
         (ago < REQUEST_AGAIN_AFTER).then_some(ago)
     }
 
-    /// Records that a member has started to fetch a path.
     pub(crate) fn record_fetch_request(&self, key: PathKey, node: NodeId) {
         self.set(key, node, false);
     }

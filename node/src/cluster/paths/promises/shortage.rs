@@ -1,6 +1,5 @@
 //! Stores the latest counts of paths that have too few copies in the cluster, and the reasons, so that the `status`
-//! command need not scan. A *repair* is a background attempt to have further members keep such paths. A *server* is a
-//! member that is configured to keep every path (`copies = "all"`).
+//! command need not scan.
 
 use std::collections::BTreeMap;
 
@@ -31,7 +30,7 @@ pub(crate) struct UncopiedPushes {
     pub(crate) unlisted_not_on_server: u64,
     /// The servers at the time of the count.
     pub(crate) servers: Vec<NodeId>,
-    /// The position that this node's log of changes had before the count. Later pushes come after it.
+    /// The position that this node's log had before the count. Later pushes come after it.
     pub(crate) log_end: u64,
 }
 

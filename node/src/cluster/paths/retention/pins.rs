@@ -1,12 +1,12 @@
-//! Sets and withdraws the pins of the cluster's caches. A *pin* names a path and protects its closure from deletion.
+//! Sets and withdraws the pins of the cluster's caches.
 //!
-//! The members' replicated logs are authoritative, and a pin is set once it is on disk in this node's log. A *dot* is
-//! the id of a log record. Each node copies a cache's pins into its store, which honours them even while the cluster is
-//! down. Setting a name again adds a *generation*, and the newest `keep` generations stay.
+//! The logs are authoritative, and a pin is set once it is on disk in this node's log. Each node copies a cache's pins
+//! into its store, which honours them even while the cluster is down. Setting a name again adds a generation, and the
+//! newest `keep` generations stay.
 //!
 //! Another node may expire a pinned path before it receives the pin. A node with both the pin and the path then
-//! announces the path again. So for a path that is not local, the pin must reach the connected members that have it
-//! (its *holders*) or, if only the S3 bucket does, the members that write the bucket (its *keepers*).
+//! announces the path again. So for a path that is not local, the pin must reach its connected holders or, if only the
+//! bucket has it, the keepers.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,7 +1,5 @@
 //! Expires the paths that no member has used (pushed or read) within the cache's retention period. To that end, each
-//! member announces its reads in its replicated log, as *touches*: `Touch` records, which give the time in hours. Other
-//! times are in Unix seconds. A *pin* protects a closure from expiry. A *shared* cache is one that the cluster has, and
-//! `view` is the cluster's state according to all logs. A path is *unstored* if this node has no copy of it.
+//! member announces its reads in `Touch` records, which give the time in hours. Other times are in Unix seconds.
 
 use std::collections::{BTreeMap, HashSet};
 use std::time::{Duration, Instant};
