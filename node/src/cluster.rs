@@ -1,5 +1,4 @@
-//! The components that a node runs as a member of a cluster. Each member appends signed records to its own log and
-//! replicates the logs of all others. The *directory* is the state that follows from all these logs.
+//! The components that a node runs as a member of a cluster.
 //!
 //! | folder | contents |
 //! |---|---|
@@ -7,7 +6,7 @@
 //! | [`paths`] | this node's records about paths: announcements, promises to keep a copy, pins, reads, removals |
 //! | [`requests`] | lookups and other requests to members |
 //! | [`replica`] | the task that replicates the logs, and the writer of this node's log |
-//! | [`membership`] | certificates, tickets (passwords for joining), revocations, and the keys of private caches |
+//! | [`membership`] | certificates, tickets, revocations, and the keys of private caches |
 //! | [`network`] | the connected members, their addresses, and the messages between them |
 //! | [`directory`] | the logs on disk, queries on them, and signals of their changes |
 //!

@@ -3,7 +3,7 @@
 //!
 //! The jobs in `jobs/gc` call [`may_delete`] before they delete something for all members. Deleting only this node's
 //! copy skips the check: a disconnected node must still be able to free its disk, and the copies that it has promised
-//! other members to keep are protected anyway ([`attic_p2p::copies::plan()`]).
+//! are protected anyway ([`attic_p2p::copies::plan()`]).
 
 use std::time::Duration;
 

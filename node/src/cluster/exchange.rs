@@ -2,10 +2,6 @@
 //!
 //! Streams open on demand and close when idle. All downloads share one [`PeerTable`] of
 //! the peers' speeds and bans. The callers of this module decide who may read which NAR.
-//!
-//! [`link`] runs one stream, whose frames [`stream`] reads and writes, and [`announced`] names the requested NAR. For
-//! the serving side, [`uploads`] applies a [`rate_limit`], [`traffic`] counts the bytes in both directions, and
-//! [`speed_test_queue`] counts the neighbours that fetch from this node.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -192,7 +188,7 @@ impl ChunkExchange {
         &self.0.test_queue
     }
 
-    /// Returns whether the link to a peer is so slow that it pays to request *deltas* against similar local data.
+    /// Returns whether the link to a peer is so slow that it pays to request deltas.
     pub(crate) fn is_slow(&self, node: &NodeId) -> bool {
         let is_wireless = || (self.0.is_wireless)(self.0.me) || (self.0.is_wireless)(*node);
         self.speed(node)
@@ -212,7 +208,7 @@ impl ChunkExchange {
         self.0.bans[cause as usize].load(Ordering::Relaxed)
     }
 
-    /// Returns a peer's *strikes*, the recent offences for which it was banned. Each strike lengthens its next ban.
+    /// Returns a peer's strikes, the recent offences for which it was banned. Each strike lengthens its next ban.
     pub(crate) fn strikes(&self, node: &NodeId) -> u32 {
         self.with_peers(|now, peers| peers.strikes(now, node))
     }

@@ -1,9 +1,7 @@
-//! Tracks the other members of the cluster, and sends requests to them. [`context`] has the handles that all share.
+//! Tracks the other members of the cluster and their addresses, and sends requests to them.
 //!
 //! [`request`] has a type for each request, and [`call`] sends it. [`query`], [`nix_store_query`] and [`path_version`]
-//! define the wire format. [`member_list`] tells the network whom to dial, [`addresses`] and [`peer_exchange`] find out
-//! where, [`port`] chooses this node's own port, and [`names`] remembers the members' display names.
-//! [`reachability`] tells which members respond, and tries to regain those that do not.
+//! define the wire format.
 
 pub(crate) mod addresses;
 pub(crate) mod call;

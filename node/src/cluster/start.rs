@@ -1,9 +1,4 @@
 //! Starts this node as a member of a cluster: loads its logs and keys, starts the network, and creates the components.
-//!
-//! Each member writes its changes as records to its own signed *log*. The *replica* stores all logs, exchanges them in
-//! batches called *segments*, and derives the cluster's state from them, the *directory* (read through a `view`). The
-//! *reactor* is the event loop that reacts to the directory's changes and to peers' requests. A member's credentials
-//! are the *genesis*, the cluster's founding record, and its own certificate. A *temporary* member is a CI job's node.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::num::NonZeroU64;
@@ -76,7 +71,7 @@ pub(crate) struct StartedCluster {
 
 /// The components that write to this node's log or apply the directory. Each depends only on earlier fields.
 ///
-/// `promises` commits this node to keeping paths, `announcer` publishes paths, `attachments` their build logs and
+/// `promises` tracks this node's promises, `announcer` publishes paths, `attachments` their build logs and
 /// realisations, and `retention` pins and expires them. `planner` decides what to do with each stored path. `configs`
 /// publishes the settings of caches, and `applier` makes the local caches follow the directory.
 #[derive(Clone)]
@@ -142,8 +137,8 @@ impl LogWritingComponents {
 
 pub(crate) enum StartReason {
     Founded,
-    /// The node has never caught up with the logs, and has these addresses from its *ticket* (invitation). It does not
-    /// *adopt* the cluster's caches, that is, create them locally, until [`DirectoryApplier::start_adopting`].
+    /// The node has never caught up with the logs, and has these addresses from its ticket. It does not adopt the
+    /// cluster's caches until [`DirectoryApplier::start_adopting`].
     Joining(Vec<Multiaddr>),
     /// The node has restored all logs from the S3 bucket. As with `Joining`, it adopts no caches yet.
     Rebuilt,
@@ -199,7 +194,7 @@ pub(crate) async fn start(
     }
     options.remembered = addresses.remembered();
     options.members = Arc::new(list);
-    // The handshake admits only members, and detects a second process with this node's identity (a clone).
+    // The handshake admits only members, and detects a clone of this node.
     let gate = Arc::new(CloneDetectingGate {
         inner: MemberGate::new(HandshakeGateBackend(Arc::clone(&keys.members))),
         clones: Arc::clone(&keys.members.clones),
@@ -276,8 +271,8 @@ fn network_options(
     }
 }
 
-/// Loads the logs, the membership, the keys that decrypt private caches' records, and the *outbox* of paths to
-/// announce. The returned `PrivateCacheKeys` also carries the first two, as `view` and `members`. Blocks on the disk.
+/// Loads the logs, the membership, the keys of private caches, and the outbox. The returned `PrivateCacheKeys` also
+/// carries the first two, as `view` and `members`. Blocks on the disk.
 fn load(
     local: &LocalNode,
     credentials: Credentials,

@@ -1,8 +1,7 @@
 //! Serves a download's requests from the S3 bucket, so that the download can treat the bucket like a peer.
 //!
-//! A NAR's *manifest* lists its chunks. Each chunk is stored as a compressed *frame* in a large object, a *pack*.
-//! Downloads learn what a source has by *sections*, which are runs of chunks. Frames are checked before they are passed
-//! on, because a download would ban a source that sends a bad one; here, damage only causes a read of another copy.
+//! Frames are checked before they are passed on, because a download would ban a source that sends a bad one. Here,
+//! damage only causes a read of another copy.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

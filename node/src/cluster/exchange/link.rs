@@ -1,13 +1,13 @@
-//! A *link* is a stream that carries this node's requests for the chunks of NARs to one peer. A NAR's *manifest* lists
-//! its chunks, and each chunk travels as one zstd frame, or as a *delta* against a *base* that this node has.
+//! A *link* is a stream that carries this node's requests for the chunks of NARs to one peer. Each chunk travels as one
+//! zstd frame, or as a delta.
 //!
 //! A link numbers its requests and routes each reply to its caller. It never retries: when it ends, waiting callers
 //! receive [`ReplyData::Gone`] and retry on another link or peer.
 //!
 //! A peer cannot make a link buffer more than was requested. Unsolicited replies, excess replies and bytes beyond the
-//! peer's *credit* (the bytes that it is allowed to send) are [`ProtocolViolation`]s and end the link. Credit is
-//! returned when a chunk's [`ReceivedFrame`] is dropped, which bounds memory whatever the peer does. A link stops
-//! reading when the memory budget that all links share is exhausted.
+//! peer's credit are [`ProtocolViolation`]s and end the link. Credit is returned when a chunk's [`ReceivedFrame`] is
+//! dropped, which bounds memory whatever the peer does. A link stops reading when the memory budget that all links
+//! share is exhausted.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -35,7 +35,7 @@ use crate::cluster::exchange::stream::{
 };
 use crate::cluster::exchange::traffic::TrafficCounters;
 
-/// A request to a peer about one NAR. A *section* is a run of consecutive chunks.
+/// A request to a peer about one NAR.
 #[derive(Clone, Debug)]
 pub(crate) enum DataRequest {
     /// Requests the sections that the peer has, with later updates.
@@ -130,7 +130,7 @@ pub(crate) struct ReceivedFrame {
 }
 
 impl ReceivedFrame {
-    /// Wraps a frame that was read from the cluster's S3 bucket, which needs no credit.
+    /// Wraps a frame that was read from the bucket, which needs no credit.
     pub(crate) fn from_bucket(bytes: Bytes, memory: OwnedSemaphorePermit) -> Self {
         Self {
             bytes,

@@ -6,7 +6,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
 
-/// A bandwidth limit. Each sender reserves the *slice* of time that its bytes take at the rate, in order of arrival.
+/// A bandwidth limit. Each sender reserves the slice of time that its bytes take at the rate, in order of arrival.
 pub(super) struct RateLimit {
     rate: Option<NonZeroU64>,
     /// The time at which the next bytes may be sent.

@@ -1,5 +1,5 @@
-//! Reads and writes the protocol frames of a *bulk stream*, on which one node requests chunks of NARs from another.
-//! Both sides use this. A sender needs *credit* for its data: an initial window of bytes, which the receiver renews.
+//! Reads and writes the protocol frames of a bulk stream, on which one node requests chunks of NARs from another. Both
+//! sides use this. A sender needs *credit* for its data: an initial window of bytes, which the receiver renews.
 
 use attic_p2p::bulk::{BulkError, BulkReceiver, BulkSender, OpenStreamError};
 use attic_p2p::ids::ClusterId;

@@ -30,7 +30,6 @@ impl TrafficCounters {
         by_peer.get(node).copied().unwrap_or_default()
     }
 
-    /// Returns the sums over all peers.
     pub(crate) fn total(&self) -> TransferredBytes {
         let mut sum = TransferredBytes::default();
         for peer in self.0.lock().values() {

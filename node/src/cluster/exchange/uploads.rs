@@ -1,7 +1,8 @@
 //! Applies `mesh.upload-rate-max` to all bytes of NARs that this node sends to other members.
 //!
-//! A single reply goes through [`UploadRateLimiter::admit`], and a stream of chunks through [`UploadRateLimiter::admit_slice`].
-//! Messages without NAR bytes, such as narinfos and the cluster's logs, never wait here.
+//! A single reply goes through [`UploadRateLimiter::admit`], and a stream of chunks through
+//! [`UploadRateLimiter::admit_slice`]. Messages without NAR bytes, such as narinfos and the cluster's logs, never wait
+//! here.
 
 use std::num::NonZeroU64;
 use std::time::Duration;

@@ -1,6 +1,6 @@
-//! Remembers the addresses of peers, and selects the addresses that this node publishes: in *tickets*, with which new
-//! machines join, and in its replicated log, which all members read. A *circuit* is an address behind a relay. A
-//! *public* address is a host name or an internet IP address. It is *likely public* if it is direct and not IPv6.
+//! Remembers the addresses of peers, and selects the addresses that this node publishes in tickets and in its log.
+//!
+//! A *public* address is a host name or an internet IP address. It is *likely public* if it is direct and not IPv6.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -52,7 +52,6 @@ impl AddressBook {
         book
     }
 
-    /// Records that a peer was reached at `address`.
     pub(crate) fn remember(&self, node: NodeId, address: Multiaddr) {
         self.update(node, |known| {
             if is_named(&address) {
@@ -131,7 +130,7 @@ impl AddressBook {
 
 /// Returns this node's addresses, the best first, because tickets and contact records can carry only a few. The
 /// configured ones come first, then one public address of each IP version, then those that other machines most likely
-/// reach. *Minor* addresses, such as those of container bridges, are left out if there are other direct ones.
+/// reach. Minor addresses, such as those of container bridges, are left out if there are other direct ones.
 pub(crate) fn own_addresses(context: &ClusterContext) -> Vec<Multiaddr> {
     let announced = parse_all(&context.local.config.cluster.announce);
     // The network's list includes the announced addresses.
@@ -174,7 +173,7 @@ fn public_addresses(addresses: &[Multiaddr]) -> Vec<Multiaddr> {
     by_kind.into_values().collect()
 }
 
-/// Returns this node's log record with its name, its addresses, and whether it is a *hub*, which relays for others.
+/// Returns this node's log record with its name, its addresses, and whether it relays for others.
 pub(crate) fn own_contact(context: &ClusterContext) -> MemberContact {
     let config = &context.local.config.cluster;
     let addresses = own_addresses(context);

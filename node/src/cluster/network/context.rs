@@ -1,6 +1,5 @@
 //! Defines the handles that all components of a member share, and their queries about connected members: which ones are
-//! near, and which ones may learn of a private path. The *directory* (`view`) is the cluster's state according to the
-//! members' replicated logs. A *keeper* is a member that may write the cluster's S3 bucket.
+//! near, and which ones may learn of a private path.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -56,7 +55,7 @@ impl ClusterContext {
         Some(offline.count() as u64)
     }
 
-    /// Returns a member's *tier*, its class of network distance. `None` unless it is connected and can transfer paths.
+    /// Returns `None` unless the member is connected and can transfer paths.
     pub(crate) fn tier(&self, node: &NodeId) -> Option<SourceTier> {
         let status = self.network.status();
         let peer = status.peer(node)?;
@@ -77,7 +76,7 @@ impl ClusterContext {
     }
 
     /// Returns those of `nodes` that are connected, each with its rank as a source of NARs. The rank is the member's
-    /// network distance, made worse if it is on Wi-Fi, or is paused (it asks to be used only if no other can help).
+    /// network distance, made worse if it is on Wi-Fi, or is paused.
     pub(crate) fn source_tiers(&self, nodes: &[NodeId]) -> Vec<(NodeId, SourceTier)> {
         let mut tiers: Vec<_> = nodes
             .iter()

@@ -1,5 +1,4 @@
-//! Derives the list of members from the *directory*, which is the cluster's state according to the members' replicated
-//! logs, and passes it to the network, which decides from it whom to dial.
+//! Derives the list of members from the directory, and passes it to the network, which decides from it whom to dial.
 
 use std::convert::Infallible;
 use std::env;
@@ -65,9 +64,9 @@ impl Worker for MemberListUpdater {
     }
 }
 
-/// Builds the list, with the traits for which a member is worth a connection: it relays (`hub`), may write the S3
-/// bucket (`is_keeper`), copies every path, or could take over this node's paths, because it has all of this node's
-/// rights and stores more than its own pushes. A temporary member is a CI job. Blocks.
+/// Builds the list, with the traits for which a member is worth a connection: it relays (`hub`), is a keeper, copies
+/// every path, or could take over this node's paths, because it has all of this node's rights and stores more than its
+/// own pushes. A temporary member is a CI job. Blocks.
 pub(crate) fn member_list(view: &DirectoryView) -> MemberList {
     let mut list = MemberList {
         is_complete: view.has_caught_up(),

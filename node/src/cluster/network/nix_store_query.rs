@@ -1,6 +1,6 @@
 //! Defines the messages with which a member fetches paths straight from the Nix store of another member, the *sharer*.
-//! The sharer *offers* a set of paths, and describes it with a *filter*, which works like a Bloom filter. NARs travel
-//! in *pieces* of 512 KiB. A member of an older version drops these messages.
+//! The sharer describes the paths that it offers with a filter, which works like a Bloom filter. NARs travel in pieces
+//! of 512 KiB. A member of an older version drops these messages.
 
 use attic_p2p::control::RESPONSE_LEN_MAX;
 use attic_p2p::ids::CacheId;

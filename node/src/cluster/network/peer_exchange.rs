@@ -3,7 +3,7 @@
 //! The ticket with which a node joins names only a few members, and mDNS covers one network. While some members are
 //! unconnected, a node requests the listen addresses of its peers' peers. It queries each new peer, and a random one
 //! after membership changes and with a backoff. The addresses are dialed like mDNS results, and saved on success. If
-//! they do not lead to a member, the network *seeks* it: it tries relayed addresses, which are called *circuits*.
+//! they do not lead to a member, the network seeks it through relays.
 //!
 //! Replies are untrusted. Only members' addresses are accepted, up to a limit, and loopback or link-local ones only
 //! from a peer on this host. A false address costs a failed handshake, but causes no ban, since addresses go stale.
@@ -127,8 +127,8 @@ async fn query_peer(
 }
 
 /// Returns the unconnected members whose addresses are needed. A large cluster dials most members only on demand, and
-/// those count only if they have published no addresses. Banned members never count, nor do those that have *forked*
-/// their replicated log of changes by signing two conflicting versions of it. Blocks.
+/// those count only if they have published no addresses. Banned members never count, nor do those that have forked
+/// their log. Blocks.
 fn missing_members(context: &ClusterContext) -> BTreeSet<NodeId> {
     let status = context.network.status();
     let members = context.view.members().into_iter().map(|member| member.node);

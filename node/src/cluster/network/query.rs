@@ -1,10 +1,9 @@
 //! Defines the wire format of the requests between members, and of their replies.
 //!
 //! **Shape**: postcard, which encodes variants and fields by position, so their order must not change. An unknown
-//! request gets no reply, which the sender treats as a failure. A *hash* of a path is the hash part of its name.
+//! request gets no reply, which the sender treats as a failure. The hash of a path is the hash part of its name.
 //!
-//! Each member writes records to a *log* that all members replicate, and lists its *abilities* there: the newer
-//! requests that it understands. A *keeper* is a member that may write the S3 bucket, which stores chunks in *packs*.
+//! Each member lists in its log the newer requests that it understands, as its abilities.
 
 use std::fmt::Display;
 
@@ -60,7 +59,7 @@ pub(crate) enum PeerQuery {
     },
     /// Requests that the peer signs and publishes a path that was pushed to the sender.
     Sign(SignRequest),
-    /// Requests the paths that a *subject*, the user whom a token names, has pushed to the peer.
+    /// Requests the paths that a token's subject has pushed to the peer.
     PushedBy(PushedByQuery),
     /// Reports at most [`PACKS_MAX`] damaged packs of the bucket to a keeper.
     Damaged(Vec<PackId>),
@@ -79,7 +78,7 @@ pub(crate) enum PeerQuery {
     ClusterKey,
     /// Queries whether the peer is an administrator and has the cluster key.
     IsAdmin,
-    /// Requests that an administrator gives the sender the rights of this *ticket*, a password for joining the cluster.
+    /// Requests that an administrator gives the sender the rights of this ticket.
     Redeem(SecretText),
     /// Queries whether the peer is about to leave the cluster.
     IsLeaving,
@@ -93,7 +92,7 @@ pub(crate) enum PeerQuery {
     FindPrivate(Vec<StorePathHash>),
     /// Requests the peer's health, for an administrator.
     Health,
-    /// Queries which of at most [`HASHES_MAX`] *versions* (paths with a given NAR) a keeper finds intact in the bucket.
+    /// Queries which of at most [`HASHES_MAX`] versions a keeper finds intact in the bucket.
     InBucket {
         cache: CacheId,
         versions: Vec<PathVersion>,
@@ -104,14 +103,14 @@ pub(crate) enum PeerQuery {
     WatchPushes,
     /// Tells a peer that has sent `WatchPushes` that the sender is receiving pushes.
     Pushing,
-    /// Joins the *crowd*: the queue of nearby nodes that fetch paths from the peer which a public cache has too. They
-    /// share an internet line, so they take turns to test if that cache is faster. The reply is the sender's position.
+    /// Joins the queue of nearby nodes that fetch paths from the peer which a public cache has too. They share an
+    /// internet line, so they take turns to test if that cache is faster. The reply is the sender's position.
     EnterCrowd,
     /// Version 0.8 sends this instead of `EnterCrowd` to tell a busy peer from a slow one. It gets only the count.
     OtherRecipients,
 }
 
-/// Names a NAR, and its list of chunks (`manifest`), which the receiver should serve to the sender from its bucket.
+/// Names a NAR and its manifest, which the receiver should serve to the sender from its bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct BucketServeRequest {
     pub(crate) cache: CacheId,
@@ -119,7 +118,7 @@ pub(crate) struct BucketServeRequest {
     pub(crate) manifest: ManifestId,
 }
 
-/// A request that the receiver keeps copies of attachments, which are build logs and realisations.
+/// A request that the receiver keeps copies of attachments.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct KeepAttachmentsRequest {
     pub(crate) cache: CacheId,
@@ -129,13 +128,13 @@ pub(crate) struct KeepAttachmentsRequest {
     pub(crate) is_parting: bool,
 }
 
-/// A request that the receiver stores paths and *promises* them: it records in its log that it will keep them.
+/// A request that the receiver stores paths and promises them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct KeepPathsRequest {
     pub(crate) cache: CacheId,
     /// The list has at most [`HASHES_MAX`] entries.
     pub(crate) versions: Vec<PathVersion>,
-    /// Whether this is a *handover*: the sender is about to give up its copies, so the peer must check its own.
+    /// In a handover, the sender is about to give up its copies, so the peer must check its own.
     pub(crate) is_handover: bool,
     /// In a handover, the peer must have the logs up to these positions, so that it knows of the pushes.
     pub(crate) frontiers: Vec<LogPosition>,
@@ -365,7 +364,7 @@ pub(crate) struct SignRequest {
     pub(crate) replaces: bool,
 }
 
-/// The status of a signing request. The *signer* is the member that has received it.
+/// The status of a signing request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum SignReply {
     /// The signer is still working, so the request should be repeated.

@@ -1,6 +1,6 @@
 //! Defines one type for each request that a member can send to another, with its response type and its send policy.
 //!
-//! [`call`](super::call) sends them. A peer takes a limited number at a time, so each request needs one of its *slots*.
+//! [`call`](super::call) sends them. A peer takes a limited number at a time, so each request needs one of its slots.
 
 use attic_p2p::builds::claims::ClaimReport;
 use attic_p2p::copies::KeepReply;
@@ -159,7 +159,7 @@ request! {
     receive PeerReply::Renew(next) => next;
 }
 
-/// Requests the rights of a *ticket*, a password for joining. The response tells whether the sender's rights changed.
+/// Requests the rights of a ticket. The response tells whether the sender's rights changed.
 pub(crate) struct RedeemTicket(pub(crate) SecretText);
 request! {
     RedeemTicket => Result<bool, AdmissionRefusal>, DIALING;
@@ -264,7 +264,7 @@ request! {
     receive PeerReply::FromBucket(is_offered) => is_offered;
 }
 
-// Both members report the derivations that they are building (their *claims*), so that none is built twice.
+// Both members report their claims, so that no derivation is built twice.
 request! {
     ClaimReport => ClaimReport, CONNECTED_ONLY;
     send report => PeerQuery::Claims(report);
@@ -299,7 +299,7 @@ impl PeerRequest for NixStoreQuery {
     }
 }
 
-// These two request that a member keeps copies of paths, or of their *attachments* (build logs and realisations).
+// These two request that a member keeps copies of paths, or of their attachments.
 request! {
     KeepPathsRequest => Vec<KeepReply>, CONNECTED_ONLY;
     send request => PeerQuery::Keep(request);
@@ -312,7 +312,7 @@ request! {
     receive PeerReply::Keep(decisions) => decisions;
 }
 
-/// Asks a *keeper* (a member that writes the S3 bucket) which of these paths are intact there, each with the given NAR.
+/// Asks a keeper which of these paths are intact in the bucket, each with the given NAR.
 #[derive(Clone)]
 pub(crate) struct FindInBucket {
     pub(crate) cache: CacheId,
@@ -324,7 +324,7 @@ request! {
     receive PeerReply::InBucket(paths) => paths;
 }
 
-/// Tells a keeper which *packs*, the bucket's objects with NAR chunks, it should verify.
+/// Tells a keeper which packs it should verify.
 pub(crate) struct ReportDamagedPacks(pub(crate) Vec<PackId>);
 request! {
     ReportDamagedPacks => (), DIALING;

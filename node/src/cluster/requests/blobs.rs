@@ -1,7 +1,7 @@
-//! Fetches *blobs*, which are build logs and realisations, from the members that have them, and serves this node's.
+//! Fetches blobs (build logs and realisations) from the members that have them, and serves this node's.
 //!
 //! Blobs carry no signature of the cache. So a reply is accepted only if it comes from a member that may write the
-//! cache, or matches the hash that such a member has announced to the cluster in an *attachment* record.
+//! cache, or matches the hash that such a member has announced in an attachment record.
 
 use attic_p2p::control::RESPONSE_LEN_MAX;
 use attic_p2p::ids::{CacheId, NodeId};
@@ -62,7 +62,7 @@ impl ClusterContext {
         links.wait(&queried, deadline, first_reply).await.ok()?
     }
 
-    /// Returns the other members that have *promised* (committed) to keep the blob's path, and so the blob too. Blocks.
+    /// Returns the other members that have promised the blob's path, and so keep the blob too. Blocks.
     fn promisers_of_blob(&self, cache: CacheId, key: &str) -> Vec<NodeId> {
         self.view.read(|directory, log| {
             let mut nodes = Vec::new();

@@ -1,7 +1,7 @@
 //! Finds a *delegate*: a member that reads a NAR from the S3 bucket for a node that cannot reach the bucket itself.
 //!
-//! The delegate then serves the NAR as if it stored it ([`provider::bucket`](crate::serve_peers::bucket)). It reads only
-//! its own bucket, so no request is forwarded further.
+//! The delegate then serves the NAR as if it stored it ([`serve_peers::bucket`](crate::serve_peers::bucket)). It reads
+//! only its own bucket, so no request is forwarded further.
 
 use std::time::Duration;
 
@@ -38,7 +38,7 @@ impl ClusterContext {
         }
     }
 
-    /// Lists the other members that would read a cache from the bucket. *Keepers*, which write the bucket, come first.
+    /// Lists the other members that would read a cache from the bucket. Keepers come first.
     pub(crate) fn bucket_readers(&self, cache: CacheId) -> Vec<NodeId> {
         let directory = self.view.directory();
         let mut nodes: Vec<NodeId> = directory
@@ -56,7 +56,7 @@ impl ClusterContext {
         nodes
     }
 
-    /// Connects to responsive bucket readers if needed, and returns those to try, by their network distance (`tier`).
+    /// Connects to responsive bucket readers if needed, and returns those to try, by tier.
     async fn reachable_bucket_readers(&self, cache: CacheId) -> Vec<NodeId> {
         let mut nodes = self.bucket_readers(cache);
         nodes.retain(|node| self.is_reachable(*node) || !self.is_open(node));

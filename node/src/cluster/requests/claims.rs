@@ -1,7 +1,7 @@
 //! Exchanges build claims with other members, so that two of them do not build the same derivation at the same time.
 //!
-//! A *claim* says that a member is running a build, and a [`ClaimReport`] lists all claims of its sender. A claim is
-//! first *proposed*. Members reply with their own reports, and one that claims the same build is an *objection*.
+//! A [`ClaimReport`] lists all claims of its sender. A claim is first proposed. Members reply with their own reports,
+//! and one that claims the same build is an objection.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -19,8 +19,8 @@ use crate::cluster::network::context::ClusterContext;
 use crate::sys::task::{TaskSet, blocking};
 use crate::sys::worker::{UNTIL_WOKEN, Worker};
 
-/// Connects the [`ClaimTable`] state machine to the network and the clock. The code in `builds` calls it. Only writers
-/// of a cache can claim its builds, and only its readers are told.
+/// Connects the [`ClaimTable`] state machine to the network and the clock. The code in `build_once` calls it. Only
+/// writers of a cache can claim its builds, and only its readers are told.
 pub(crate) struct BuildClaimExchange {
     context: ClusterContext,
     clock: ProtocolClock,

@@ -1,8 +1,8 @@
 //! Signs paths on demand with a cache's newest key. After a key rotation, a path has only its old signature while the
 //! member that would re-sign it is offline, and a client that trusts only the new key would refuse it.
 //!
-//! A *signer*, a member with the secret key, signs the paths that it serves. Other nodes request a signer's signature.
-//! Only paths already signed by a valid key are signed, so a request reveals nothing beyond read access.
+//! A member with the secret key signs the paths that it serves. Other nodes request its signature. Only paths already
+//! signed by a valid key are signed, so a request reveals nothing beyond read access.
 
 use std::slice;
 use std::time::Duration;

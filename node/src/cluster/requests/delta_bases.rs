@@ -1,10 +1,10 @@
-//! Chooses the *base* of a delta transfer between this node and a member: an older version of the same package that
-//! both have, so that only the differences need to be sent.
+//! Chooses the base of a delta transfer between this node and a member: an older version of the same package that both
+//! have.
 //!
 //! A delta, and even its length, reveals data about its base. And the sender of a delta can have any bytes of the
-//! receiver's base copied into the result. So each side uses only a base that the other could fetch from it
-//! *through the request's cache*: a path of that cache, or one that it shares from its machine's Nix store with that
-//! cache's readers. A sender treats any other base exactly like a missing one.
+//! receiver's base copied into the result. So each side uses only a base that the other could fetch from it through the
+//! request's cache: a path of that cache, or one that it shares from its machine's Nix store with that cache's readers.
+//! A sender treats any other base exactly like a missing one.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -90,8 +90,8 @@ impl BaseCandidate {
     }
 }
 
-/// Returns the other versions of the package of `path` (its *family*), each with those of `members` that may be told
-/// about it. Those in the cache come first, then those in the Nix store, each from new to old. This call blocks.
+/// Returns the other versions of the package of `path`, each with those of `members` that may be told about it. Those
+/// in the cache come first, then those in the Nix store, each from new to old. This call blocks.
 pub(crate) fn find_candidates(
     context: &ClusterContext,
     id: CacheId,

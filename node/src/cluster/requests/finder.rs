@@ -1,12 +1,11 @@
-//! Finds a path in the cluster: first in the *directory*, this node's copy of the records that members spread by
-//! gossip, and then by a query to the peers.
+//! Finds a path in the cluster: first in the directory, and then by a query to the peers.
 //!
-//! Peers are queried if the directory does not have the path, or no *holder* (a member with its NAR) responds.
-//! Concurrent callers share one query per path, and their queries share one request per peer. At the deadline the
-//! caller gets a miss, but the query continues so that a retry sees its result.
+//! Peers are queried if the directory does not have the path, or no holder responds. Concurrent callers share one query
+//! per path, and their queries share one request per peer. At the deadline the caller gets a miss, but the query
+//! continues so that a retry sees its result.
 //!
 //! A peer has paths that the directory lacks only just after a push, and a distant peer then sends a
-//! [*notice*](PushNotices). Without a recent one it is *quiet*, and a miss does not wait for its slow reply.
+//! [notice](PushNotices). Without a recent one it is quiet, and a miss does not wait for its slow reply.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::pin::pin;
@@ -35,8 +34,8 @@ use crate::cluster::requests::startup_sync::StartupSync;
 use crate::sys::log::REQUEST_SPAN_TARGET;
 use crate::sys::task::{blocking, spawn};
 
-/// Looks up paths and their holders for the download sources in `fetch/source/`. It returns a peer's record only if a key of
-/// the cache has signed it, and hides paths that were just removed on this node.
+/// Looks up paths and their holders for the download sources in `fetch/source/`. It returns a peer's record only if a
+/// key of the cache has signed it, and hides paths that were just removed on this node.
 pub(crate) struct PathFinder {
     pub(crate) context: ClusterContext,
     /// Delays misses just after startup, until this node has contacted the other members.
@@ -309,7 +308,6 @@ impl PathFinder {
         at.is_some_and(|at| at.elapsed() < CACHED_TTL)
     }
 
-    /// Finds a path in recent peer replies.
     pub(crate) fn found_by_query(
         &self,
         cache: CacheId,

@@ -1,7 +1,7 @@
 //! Decides which members may learn of a path in a shared Nix store, and which paths must not come from one.
 //!
-//! A member can *offer* the paths in its machine's `/nix/store` to a cache's readers, without pushing them. That must
-//! neither reveal a private path, nor bring back one that was removed or *quarantined* (removed as harmful).
+//! Offering the paths in `/nix/store` must neither reveal a private path, nor bring back one that was removed or
+//! quarantined.
 
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::record::RemovalReason;

@@ -67,7 +67,7 @@ impl ClusterContext {
         member: NodeId,
         hashes: &[StorePathHash],
     ) -> Option<PrivateMatches> {
-        // `&[]` leaves out the caches of tenants (outsiders). A member that uses one reads its records itself.
+        // `&[]` leaves out the caches of tenants. A member that uses one reads its records itself.
         let snapshot = self.local.privacy.for_client(&[], &[]);
         // Without the member's certificate, the reply would wrongly say that nothing is private.
         let are_rights_known = self.view.member(member).is_some();

@@ -1,10 +1,11 @@
-//! Reads a complete NAR from one peer, in order, when its manifest (the list of its chunks) is not known.
+//! Reads a complete NAR from one peer, in order, when its manifest is not known.
 //!
 //! It is used when another member downloads a NAR from an upstream cache [for this
-//! node](crate::fetch::source::upstream::delegate), and when this node has to [sign](crate::service::push::signing) a path
-//! that was pushed to a member without the key. The sender is [`provider::upstream`](crate::serve_peers::upstream).
+//! node](crate::fetch::source::upstream::delegate), and when this node has to [sign](crate::service::push::signing) a
+//! path that was pushed to a member without the key. The sender is
+//! [`serve_peers::upstream`](crate::serve_peers::upstream).
 //!
-//! Each chunk arrives as a zstd *frame*. The frames are not trusted, so the caller must hash the NAR. A peer that is
+//! Each chunk arrives as a zstd frame. The frames are not trusted, so the caller must hash the NAR. A peer that is
 //! still downloading the NAR itself gets more time ([`PullTimeLimits`]), as a second download may be just as slow.
 
 use std::sync::atomic::{AtomicU64, Ordering};

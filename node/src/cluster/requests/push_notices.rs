@@ -99,7 +99,6 @@ impl PushNotices {
         }
     }
 
-    /// Records a peer's notice that it is receiving pushes.
     pub(crate) fn receive_notice(&self, node: NodeId) {
         if let Some(watch) = self.watches.lock().get_mut(&node) {
             watch.noticed_at = Some(Instant::now());

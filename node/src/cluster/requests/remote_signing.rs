@@ -1,5 +1,5 @@
 //! Tracks remote signing: a member without a cache's signing key has its pushes signed by a *signer*, which has the
-//! key. The requester *grants* the signer access to the NAR, which the signer reads and verifies in a *task* before it
+//! key. The requester grants the signer access to the NAR, which the signer reads and verifies in a task before it
 //! signs. Meanwhile the signer replies `Working`, and the requester repeats its request.
 
 use std::collections::BTreeMap;

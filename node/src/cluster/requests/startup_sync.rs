@@ -1,5 +1,4 @@
-//! Delays misses during a member's first seconds, until its peers are connected and it has caught up with the *logs*,
-//! the replicated lists of records in which members announce their paths.
+//! Delays misses during a member's first seconds, until its peers are connected and it has caught up with the logs.
 //!
 //! A path that another node has must not be reported missing in this phase, because Nix caches the miss for an hour.
 
@@ -66,8 +65,8 @@ pub(crate) async fn run_startup_sync(context: ClusterContext, done: watch::Sende
     done.send_replace(true);
 }
 
-/// Returns whether the logs still have to be read from the S3 bucket. *Keepers*, the members that write the bucket,
-/// copy the logs into *journals* there. Those matter only if a keeper is not connected, and so cannot send them itself.
+/// Returns whether the logs still have to be read from the bucket. The journals there matter only if a keeper is not
+/// connected, and so cannot send the logs itself.
 fn is_awaiting_bucket(context: &ClusterContext) -> bool {
     let bucket = context.view.bucket.get();
     let keepers = context.view.other_keepers_with_bucket();
