@@ -3,7 +3,8 @@
 //! `bucket` makes paths durable, and collects the bucket.
 //! `copies` copies paths between members, and `eviction_guard` protects those copies. `gc` frees unused paths, and
 //! `history` remembers its results. `attach` links uploaded build logs to their paths. `keys` follows key rotations,
-//! `member` maintains this node's membership, and `traffic` saves statistics. `context` has the handles that jobs share.
+//! `member` maintains this node's membership, and `traffic` saves statistics. `context` has the handles that jobs
+//! share.
 
 use std::sync::Arc;
 

@@ -1,7 +1,8 @@
-//! Attaches uploaded build logs and realisations to their store paths, so that these *attachments* are copied and
-//! deleted with the paths. It also *announces* debug links (`debuginfo/<build id>`, which point into a NAR): it writes
-//! them to the record log that all cluster members read. Two kinds of uploads stay unattached, and are added to a set
-//! that later runs skip: build logs that match no path, and debug links that are announced already.
+//! Attaches uploaded build logs and realisations to their store paths, so that they are copied and deleted with the
+//! paths. It also announces debug links (`debuginfo/<build id>`, which point into a NAR).
+//!
+//! Two kinds of uploads stay unattached, and are added to a set that later runs skip: build logs that match no path,
+//! and debug links that are announced already.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -72,8 +73,8 @@ pub(crate) async fn attach_uploads(jobs: &Arc<JobContext>) -> Result<(), StoreEr
     attached.await
 }
 
-/// Deletes the attachments of evicted paths. For caches shared with a cluster, it only requests a sweep (a scan of the
-/// store), which has other members take the attachments over first. This call blocks.
+/// Deletes the attachments of evicted paths. For caches shared with a cluster, it only requests a sweep, which has
+/// other members take the attachments over first. This call blocks.
 pub(crate) fn detach_evicted(jobs: &JobContext) -> Result<(), StoreError> {
     let store = &jobs.local.store;
     if let Some(cluster) = jobs.cluster.get() {

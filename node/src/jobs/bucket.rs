@@ -1,9 +1,7 @@
-//! Makes the cluster's paths *durable* by storing them in the S3 bucket, where they survive the loss of all nodes.
+//! Makes the cluster's paths durable by storing them in the S3 bucket, where they survive the loss of all nodes.
 //!
-//! A *keeper* is a member that may write to the bucket. It [uploads](uploader) its [`backlog`] of paths as
-//! [packs](packing) (bundles of chunks), sized by `upload_size`, after `nar_downloader` has fetched the NARs that it does
-//! not store. Clients can [`wait`] for that. Its [`journal`], a series of objects in the bucket, lists the packs and
-//! has a copy of the cluster's *logs*, the members' signed records.
+//! A keeper [uploads](uploader) its [`backlog`] of paths as [packs](packing), and clients can [`wait`] for that. Its
+//! [`journal`] lists the packs and has a copy of the logs.
 //!
 //! A keeper also [collects](collect) the packs that no path needs, once the server has passed a [`check`], and
 //! [`scrub`]s the others for corruption. `lost_paths`, `reupload_list` and `rewrite` detect, list and repair losses.

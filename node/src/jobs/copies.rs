@@ -1,6 +1,6 @@
 //! The background jobs that give each path enough copies, and hand paths over when this node is full or leaves.
 //!
-//! A copy counts once a member has *promised* to keep it. The *directory* lists all paths and promises in the cluster.
+//! A copy counts once a member has promised to keep it.
 //!
 //! - `queue_worker` executes what [`attic_p2p::copies::plan()`] decides for each changed path.
 //! - `scans` runs `sweep`, which compares the store with the directory, and `monitor`, which counts paths with too few

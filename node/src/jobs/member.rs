@@ -1,6 +1,5 @@
-//! The background jobs that run while this node is in a cluster. Three write to its *log*, the list of changes that all
-//! members read: `announce` its paths, `contact` its addresses, and `pauses` whether it is paused. `renewal` renews its
-//! certificate, `cluster_key` fetches or drops the administrators' key, and `persist` saves what it knows of peers.
+//! The background jobs that run while this node is in a cluster. They announce its paths, addresses and pauses, and
+//! maintain its membership.
 
 use std::sync::Arc;
 

@@ -1,6 +1,5 @@
-//! Queues the paths that a *keeper* (a member that may write to the S3 bucket) has yet to upload, and tracks its
-//! progress. An uploaded path is *durable*. The same worker copies the cluster's new records to the keeper's *journal*,
-//! a series of objects in the bucket, so requests to write the journal early go through here too.
+//! The *backlog* queues the paths that a keeper has yet to upload, and tracks its progress. The same worker copies new
+//! records to the keeper's journal, so requests to write the journal early go through here too.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -197,7 +196,7 @@ pub(crate) enum WriteError {
         "nothing is written, because no cluster could be restored from this server: use another one"
     )]
     BadListing(#[source] BucketError),
-    /// A *condemnation* announces the deletion of objects. While one is unreadable, no upload is known to be safe.
+    /// While a condemnation is unreadable, no upload is known to be safe.
     #[error("condemnations {0} cannot be read")]
     Condemnations(String),
     #[error(transparent)]

@@ -1,6 +1,6 @@
 //! Tests whether the bucket's S3 server gives the consistency guarantees that garbage collection relies on: on every
-//! connection, a written object is at once readable and listed, and a deleted one is neither. A *collection* is one run
-//! of the bucket's garbage collection. The probing itself is in `attic_store`; this file turns it into API results.
+//! connection, a written object is at once readable and listed, and a deleted one is neither. The probing itself is in
+//! `attic_store`; this file turns it into API results.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -89,7 +89,6 @@ fn is_conclusive(report: &ConsistencyReport) -> bool {
     steps.all(|step| !matches!(step.status, CheckStatus::Unknown { .. }))
 }
 
-/// Converts a collection's bucket error to a failure.
 pub(super) fn collection_failure(error: &BucketError) -> Failure {
     match error {
         BucketError::Full { .. } => {

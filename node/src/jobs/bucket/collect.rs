@@ -1,7 +1,5 @@
-//! Deletes the *packs* (bundles of chunks) in the S3 bucket that no live path needs, on request and every
-//! `gc.interval`. Only a *keeper*, a member that may write to the bucket, does so. It learns which packs each path
-//! needs from the keepers' *journals* in the bucket, which [`journal_cache`] keeps between runs. [`run`] performs one
-//! collection, and [`dead_packs`] remembers since when each pack has been garbage.
+//! Deletes the packs in the bucket that no live path needs, on request and every `gc.interval`. Only a keeper does so.
+//! It learns from the journals which packs each path needs.
 
 use std::collections::{BTreeSet, HashSet};
 use std::convert::Infallible;
@@ -86,8 +84,8 @@ impl BucketCollector {
         outcome
     }
 
-    /// Queues the *broken* paths, whose packs are gone or damaged, for upload. Returns false if the search failed or
-    /// this node has not opened its journal yet. The caller must then try again later.
+    /// Queues the broken paths, whose packs are gone or damaged, for upload. Returns false if the search failed or this
+    /// node has not opened its journal yet. The caller must then try again later.
     pub(super) async fn requeue_broken_paths(&self) -> bool {
         let writer = &self.writer;
         let broken = match run::find_broken_paths(writer, &mut *self.journals.lock().await).await {
@@ -111,7 +109,7 @@ impl BucketCollector {
     }
 
     /// Reports what a collection would delete if the paths in `without` were gone. A path exists as long as a record in
-    /// a member's replicated log announces it, so those records (`view.dots` returns their ids) are treated as removed.
+    /// a log announces it, so those records are treated as removed.
     pub(crate) async fn dry_run(
         self: &Arc<Self>,
         force: bool,

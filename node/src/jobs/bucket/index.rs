@@ -1,12 +1,11 @@
-//! Keeps the local index of the S3 bucket up to date. The index tells which *pack* (bucket object) has each chunk.
+//! Keeps the local index of the bucket up to date. The index tells which pack has each chunk.
 //!
-//! Each *keeper*, a member that writes the bucket, appends to a *journal* there, whose entries name its new packs. A
-//! refresh reads the new entries, or from time to time lists all packs. It is due after a keeper announces an upload,
-//! after a miss in the index, and every few minutes.
+//! The entries of a keeper's journal name its new packs. A refresh reads the new entries, or from time to time lists
+//! all packs. It is due after a keeper announces an upload, after a miss in the index, and every few minutes.
 //!
-//! A refresh has two more tasks. The entries also carry *segments* (batches of records) of the logs in which members
-//! publish their changes, and [`JournalLogReader`] applies those that an offline keeper cannot send. And
-//! [`LostPathDetector`] checks that the paths which the logs report as uploaded are in the refreshed index.
+//! A refresh has two more tasks. The entries also carry log segments, and [`JournalLogReader`] applies those that an
+//! offline keeper cannot send. And [`LostPathDetector`] checks that the paths which the logs report as durable are in
+//! the refreshed index.
 
 use std::convert::Infallible;
 use std::sync::Arc;

@@ -1,10 +1,8 @@
-//! Writes this node's *journal*, a numbered series of signed, immutable objects in the S3 bucket. Each *keeper*, a
-//! member that may write to the bucket, has its own.
+//! Writes this keeper's journal, a numbered series of signed, immutable objects in the bucket.
 //!
-//! Every member publishes its changes as records in its *log*, in numbered batches called *segments*. An entry has the
-//! new segments of all logs, from which `cluster rebuild` restores them. It also has *references*, which name the packs
-//! (bundles of chunks) that a path's record needs, so that garbage collection keeps those. A record is *durable* once
-//! the bucket has it and its data. The *genesis*, the cluster's founding record, marks the bucket as the cluster's.
+//! An entry has the new segments of all logs, from which `cluster rebuild` restores them. It also has *references*,
+//! which name the packs that a path's record needs, so that garbage collection keeps those. A copy of the genesis marks
+//! the bucket as the cluster's.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -154,8 +152,8 @@ impl JournalWriter {
         })
     }
 
-    /// Counts the next page of the journal's entries, or all of them if the bucket has lost data. If entries are missing,
-    /// the next write journals all logs again. It also restores a missing genesis object.
+    /// Counts the next page of the journal's entries, or all of them if the bucket has lost data. If entries are
+    /// missing, the next write journals all logs again. It also restores a missing genesis object.
     pub(super) async fn check(&mut self, bucket: &SharedBucket) -> Result<(), BucketError> {
         if !has_genesis(&self.local, &self.members).await? {
             put_genesis(&self.local, &self.members).await?;
@@ -261,8 +259,8 @@ impl JournalWriter {
     }
 }
 
-/// Announces each cache's newest *escrow* record as durable, once it is `journaled`. That record has the cache's keys,
-/// encrypted for the cluster's key, so a rebuild needs it to read a private cache. Blocks.
+/// Announces each cache's newest escrow record as durable, once it is `journaled`. A rebuild needs that record to read
+/// a private cache. Blocks.
 fn announce_escrows(view: &DirectoryView, log: &LogWriter, journaled: &BTreeMap<NodeId, u64>) {
     let dots: Vec<RecordId> = view.with_directory(|directory| {
         directory
@@ -329,7 +327,7 @@ pub(crate) async fn write_genesis(configs: &CacheConfigWriter) -> Result<(), Buc
     put_genesis(&configs.local, &configs.members).await
 }
 
-/// Writes the cluster's founding record, by which keepers and a rebuild recognize the bucket. All write the same bytes.
+/// Writes the genesis, by which keepers and a rebuild recognize the bucket. All write the same bytes.
 async fn put_genesis(local: &LocalNode, members: &MembershipState) -> Result<(), BucketError> {
     let genesis = members.genesis();
     if let Some((root, _)) = local.open_bucket("") {

@@ -1,10 +1,8 @@
-//! Reads the cluster's *logs*, in which each member publishes its changes, from the S3 bucket, for a member that cannot
-//! reach all *keepers*. A keeper is a member that writes the bucket. Its *journal* is a series of objects there that
-//! contain *segments* (numbered batches of records) of the logs. The *replica* is this node's copy of the logs.
+//! Reads the logs from the journals in the bucket, for a member that cannot reach all keepers.
 //!
 //! For each journal, this node has a *position*: the entry up to which it has all segments. The position advances as
 //! the `BucketIndexer` reads entries to find new data. When that lists the bucket instead, it skips entries. Those are
-//! read here, unless their keeper is connected: then the replica *compares* logs with it and fetches what is missing.
+//! read here, unless their keeper is connected: then the replica compares logs with it and fetches what is missing.
 //!
 //! A former keeper's journal may have records that no member has received, so each keeper reads it to its end.
 
@@ -256,8 +254,8 @@ impl JournalLogReader {
         Ok(has_more)
     }
 
-    /// Finds an entry up to which the logs have a journal's segments, by sampling ever further before its `end`. A member
-    /// that has recent segments of a keeper has compared logs with it, and so has the earlier ones too.
+    /// Finds an entry up to which the logs have a journal's segments, by sampling ever further before its `end`. A
+    /// member that has recent segments of a keeper has compared logs with it, and so has the earlier ones too.
     async fn find_position(
         &self,
         keeper: NodeId,

@@ -1,9 +1,8 @@
-//! Detects paths that the S3 bucket has lost. Members publish paths as *records* (with ids called *dots*) in their
-//! logs, and a *keeper*, a member that writes the bucket, announces a record as *durable* once it has uploaded its NAR.
-//! This node's *index* of the bucket's *packs* (bundles of chunks) must then have the NAR after its next refresh.
+//! Detects paths that the bucket has lost. Once a keeper has announced a record as durable, this node's index of the
+//! bucket must have the NAR after its next refresh.
 //!
 //! Comparing all paths with the index takes long. So each refresh of the index checks a sample, and all paths are
-//! checked only if a loss is *suspected*: the bucket is empty, or has shown a *sign* such as a missing sampled record.
+//! checked only if a loss is suspected: the bucket is empty, or has shown a sign such as a missing sampled record.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,7 +18,7 @@ use crate::sys::worker::CpuShare;
 /// Checks samples of durable records against the bucket's index. The `BucketIndexer` calls it at each refresh.
 pub(super) struct LostPathDetector {
     writer: Arc<BucketUploader>,
-    /// The number of the last segment (batch of records) of each keeper's log that was sampled.
+    /// The number of the last segment of each keeper's log that was sampled.
     sampled: BTreeMap<NodeId, u64>,
     /// How many packs had vanished (gone, and not deleted by this node) when all records were last scanned.
     vanished_at_last_scan: u64,
@@ -69,8 +68,8 @@ impl LostPathDetector {
         }
     }
 
-    /// Counts the missing paths if a loss is suspected and the index is *current*: rebuilt from a full listing since
-    /// the last sign. A keeper also queues them for upload. The pause until the next count grows with this one's time.
+    /// Counts the missing paths if a loss is suspected and the index was rebuilt from a full listing since the last
+    /// sign. A keeper also queues them for upload. The pause until the next count grows with this one's time.
     pub(super) async fn count_missing(&mut self) {
         let losses = &self.writer.bucket.losses;
         let begun = Instant::now();

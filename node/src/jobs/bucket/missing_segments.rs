@@ -1,6 +1,5 @@
-//! Buffers *segments*, the numbered batches of records in which each member publishes its log of changes. These were
-//! read from the S3 bucket, and wait until the *replica*, this node's copy of all logs, accepts them. If a segment's
-//! author is offline or gone, the bucket may be its only source.
+//! Buffers the log segments that were read from the bucket, until the replica accepts them. If a segment's author is
+//! offline or gone, the bucket may be its only source.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
 //! Downloads the NARs that this node has to upload to the S3 bucket but does not store itself. The downloads run in the
-//! background, so that a slow one delays no other path. The *backlog* is the queue of paths that await their upload.
+//! background, so that a slow one delays no other path.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,5 +1,4 @@
-//! Bundles NARs into *packs*, the objects in which the S3 bucket stores them, and uploads those. A NAR consists of
-//! *chunks*, each compressed into one zstd *frame*, and of a *manifest* that lists them.
+//! Bundles NARs into packs, and uploads those to the bucket.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
@@ -208,7 +207,6 @@ impl PackUploader {
     }
 }
 
-/// Where the data of a chunk comes from.
 enum ChunkUploadSource {
     /// The chunk is in this pack, which is in the bucket or about to be.
     InPack(PackId),
@@ -223,8 +221,8 @@ fn is_frame_of(entry: &ManifestEntry, frame: &[u8]) -> bool {
     frame.len() == entry.frame_len as usize && is_frame_of_chunk(&entry.id, entry.raw_len, frame)
 }
 
-/// A path that is ready for upload, with its manifest, also `encoded`. `dots` are the ids of the records that announce
-/// the path in the cluster's logs. They are declared *durable* (stored in the bucket) after the upload.
+/// A path that is ready for upload, with its manifest, also `encoded`. Its `dots` are declared durable after the
+/// upload.
 pub(crate) struct PathToUpload {
     pub(super) key: PathKey,
     pub(super) dots: Vec<RecordId>,

@@ -1,8 +1,5 @@
-//! Uploads *durable* paths, those that were stored in the S3 bucket, once more. Garbage collection does this to empty
-//! *packs* (bundles of chunks) that are mostly garbage, and to replace packs that were lost.
-//!
-//! A path's `key` is (cache, hash), and `dots` are the ids of the records that announce it to the cluster. In its
-//! *journal* in the bucket, this node notes the packs that each record needs. A NAR's *manifest* lists its chunks.
+//! Uploads durable paths once more. Garbage collection does this to empty packs that are mostly garbage, and to replace
+//! packs that were lost.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -74,7 +71,7 @@ impl BucketUploader {
     }
 
     /// Prepares a path from the manifest in the bucket. Returns `None` if nothing shows that the path's cache is
-    /// entitled to that NAR (its *provenance*): a record may name another cache's private NAR by its hash.
+    /// entitled to that NAR: a record may name another cache's private NAR by its hash.
     async fn prepare_from_bucket(
         self: &Arc<Self>,
         key: PathKey,

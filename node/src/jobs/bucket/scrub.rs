@@ -1,4 +1,4 @@
-//! Detects and repairs corrupt *packs* (bundles of chunks) in the S3 bucket. A *keeper* is a member that writes it.
+//! Detects and repairs corrupt packs in the bucket.
 //!
 //! A node that reads damaged bytes treats the pack as a *suspect*: it avoids that copy for a while and reports it to a
 //! keeper. The keeper reads the whole pack, and confirms the damage only after two bad reads in a row, because network
@@ -8,8 +8,8 @@
 //! The keeper *marks* a damaged pack with an empty object, which stays until the pack is deleted or proves intact. No
 //! keeper relies on a marked pack or prefers it to a rewritten copy. A garbage collection then rewrites its live data.
 //!
-//! When packs *vanish* without this keeper deleting them, it searches the *journals* (the bucket's lists of the packs
-//! that each path needs) for the affected paths, and uploads those again.
+//! When packs vanish without this keeper deleting them, it searches the journals for the affected paths, and uploads
+//! those again.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,5 +1,4 @@
-//! Chooses the size of *packs* (the S3 objects that bundle chunks) and the number of concurrent uploads to the bucket
-//! from the measured upload speed.
+//! Chooses the size of packs and the number of concurrent uploads to the bucket from the measured upload speed.
 
 use attic_store::bucket::pack::PACK_LEN_TARGET;
 

@@ -1,18 +1,16 @@
-//! Uploads the cluster's paths to the S3 bucket in the background, which makes them *durable*. It runs on each
-//! *keeper*, a member that may write to the bucket.
+//! Uploads the cluster's paths to the bucket in the background, which makes them durable. It runs on each keeper.
 //!
-//! Members announce paths as *records* (with ids called *dots*) in their logs, and the *directory* is the state that
-//! all logs add up to. The work is every path record that no keeper has announced as durable. So a crash needs no state
-//! beyond the bucket's, and an outage costs no disk. An in-memory queue, the *backlog*, is filled from the directory at
-//! startup and periodically. A keeper immediately handles its own records and its share by rendezvous hashing, and
-//! takes over the rest after a delay.
+//! The work is every path record that no keeper has announced as durable. So a crash needs no state beyond the
+//! bucket's, and an outage costs no disk. The backlog is only in memory, and is filled from the directory at startup
+//! and periodically. A keeper immediately handles its own records and its share by rendezvous hashing, and takes over
+//! the rest after a delay.
 //!
 //! A batch follows the steps of [`DurabilityStateMachine`]. Each starts only after the previous one is acknowledged:
 //!
-//! 1. Write chunks not known to be in the bucket to new, uniquely named *packs* (bundles of chunks).
-//! 2. Append an entry to this keeper's *journal* in the bucket. It has *references*, the packs that each record needs,
-//!    and the *segments* (batches of records) that all logs have gained since the previous entry.
-//! 3. Read all keepers' *condemnations*, the lists of packs that their garbage collectors intend to delete.
+//! 1. Write chunks not known to be in the bucket to new, uniquely named packs.
+//! 2. Append an entry to this keeper's journal, with the records' references and the segments that all logs have gained
+//!    since the previous entry.
+//! 3. Read all keepers' condemnations.
 //! 4. Check that every needed pack exists.
 //! 5. Announce the records as durable in this node's log.
 //!
@@ -457,7 +455,7 @@ impl BucketUploader {
         let lease = store.lease();
         store.retain_nars(&lease, [record.info.nar_hash]);
         // A record can name another cache's private NAR by its hash. As members trust what a keeper makes durable, a
-        // local NAR is used only if this cache is entitled to it (its provenance).
+        // local NAR is used only if this cache is entitled to it.
         let is_stored = store.nar(&record.info.nar_hash)?.is_some()
             && self
                 .paths

@@ -1,6 +1,5 @@
-//! Serves a client's request to wait until pushed paths are *durable*, which means that a *keeper* (a member that
-//! writes the S3 bucket) has stored them there. Paths of a private cache also wait until the bucket has its *escrow*: a
-//! log record with the cache's keys, encrypted for the cluster's key. A cluster rebuilt from the bucket needs those.
+//! Serves a client's request to wait until pushed paths are durable. Paths of a private cache also wait until the
+//! bucket has its escrow record, which a cluster that is rebuilt from the bucket needs.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -1,8 +1,7 @@
-//! Copies *attachments* (build logs and realisations) between members, so that they stay with their paths.
+//! Copies attachments between members, so that they stay with their paths.
 //!
-//! A node fetches the attachments of the paths that it has promised to keep. When it has evicted a path, or leaves, it
-//! offers the attachments to other members until one confirms that it has them. To *announce* an attachment is to write
-//! a record of it to this node's log, which all members read. A `PathKey` is a cache's id and a path's hash.
+//! A node fetches the attachments of the paths that it has promised. When it has evicted a path, or leaves, it offers
+//! the attachments to other members until one confirms that it has them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -28,8 +27,8 @@ use crate::cluster::tasks::ClusterTasks;
 use crate::jobs::copies::requester::{begin_searches, run_searches};
 use crate::sys::expiring_map::{ExpiringMap, expiring_map};
 
-/// Fetches attachments and hands them over. A fetch is either *planned* by this node, for a path that it keeps, or
-/// *requested* by a member that is giving up its copy. Only bytes that match an announced record are stored.
+/// Fetches attachments and hands them over. A fetch is either planned by this node, for a path that it keeps, or
+/// requested by a member that is giving up its copy. Only bytes that match an announced record are stored.
 pub(crate) struct AttachmentCopier {
     context: ClusterContext,
     pub(crate) attachments: Arc<AttachmentTracker>,
@@ -128,8 +127,8 @@ impl AttachmentCopier {
         Ok(in_transfer.map(|item| item.path.1).collect())
     }
 
-    /// Returns the connected members that may read a path's cache. The authors of the path's records (`dots` are their
-    /// ids) come first, because they have pushed it.
+    /// Returns the connected members that may read a path's cache. The authors of the path's records come first,
+    /// because they have pushed it.
     fn sources(&self, path: PathKey) -> Vec<NodeId> {
         let (id, hash) = path;
         let dots = self.context.view.dots(id, &hash);
@@ -186,7 +185,7 @@ impl AttachmentCopier {
     }
 
     /// Requests that other members keep these paths' attachments, and returns those that none has confirmed. Each
-    /// attachment gets a *search*, which tries members in turn until one, the `successor`, has it.
+    /// attachment gets a search, which tries members in turn until one has it.
     pub(crate) async fn hand_over(
         self: &Arc<Self>,
         paths: &[PathKey],

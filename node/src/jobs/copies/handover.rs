@@ -1,8 +1,8 @@
-//! Frees space on a full node, by handing its *promises* (logged commitments to keep a path) over to other members.
+//! Frees space on a full node, by handing its promises over to other members.
 //!
-//! Each *round* takes the least recently used paths that this node may not evict. A *durable* path, one that is in the
-//! cluster's S3 bucket, is evicted at once. For any other, a member (the *successor*) has to fetch and promise it, and
-//! replies `Working` meanwhile. Then this node withdraws its own promise, and the store may evict the path.
+//! Each round takes the least recently used paths that this node may not evict. A durable path is evicted at once. For
+//! any other, a successor has to fetch and promise it, and replies `Working` meanwhile. Then this node withdraws its
+//! own promise, and the store may evict the path.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -151,7 +151,7 @@ fn find_handover_candidates(
     let capacity = &promises.capacity;
     let store = &context.local.store;
     // While the bucket is unreachable its paths cannot be evicted, but that alone is no reason to move them. A
-    // *standalone* node, with neither a bucket nor another member, evicts without any handover.
+    // standalone node, with neither a bucket nor another member, evicts without any handover.
     let can_wait = promises.bucket_copies.is_bucket_unreachable() && !capacity.is_push_waiting();
     if can_wait || is_standalone(context) || context.connected().is_empty() {
         return Ok(None);

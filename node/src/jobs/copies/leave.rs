@@ -1,9 +1,8 @@
-//! Before this node leaves its cluster, finds a *successor* for each path that it keeps: a member that fetches the path
-//! and *promises*, in its replicated log, to keep it instead. A *durable* path is in the cluster's S3 bucket, and needs
-//! no successor if another *keeper*, a member that writes the bucket, remains.
+//! Before this node leaves its cluster, finds a successor for each path that it keeps. A durable path needs none if
+//! another keeper remains.
 //!
-//! Members know of a path only once it is *announced* by a log record. It is *pending* while that record waits to be
-//! written, and *unannounceable* if the record is too long. A *version* is a path with one particular NAR.
+//! Members know of a path only once it is announced. It is pending while its record waits to be written, and
+//! unannounceable if the record is too long.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,5 +1,5 @@
 //! Finds the paths that have no copy left anywhere, for `status`. An offline member still counts as having its copies.
-//! The *directory* (`view`) is what the members' logs say about all paths. All functions here block.
+//! All functions here block.
 
 use attic_p2p::copies::LogSyncState;
 use attic_p2p::record::VersionTag;

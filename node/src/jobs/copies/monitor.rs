@@ -1,7 +1,7 @@
 //! Counts the paths that have too few copies, for example after a member has gone, and starts their [`CopyRepairer`].
 //!
-//! A copy counts once a member has *promised* to keep it. `status` shows the counts (`shortage`). The repair runs as a
-//! separate task, so that a long one delays neither a removal nor the copy of a new push.
+//! `status` shows the counts (`shortage`). The repair runs as a separate task, so that a long one delays neither a
+//! removal nor the copy of a new push.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -47,7 +47,7 @@ impl ReplicationMonitor {
     }
 
     /// Counts if that is due, and then starts a repair if one is needed and due. During a repair, counts only show its
-    /// progress. Other jobs can request an early count and repair, which is called a `Copies` *sweep*.
+    /// progress. Other jobs can request an early count and repair with a `Copies` sweep.
     pub(super) async fn run_if_due(&mut self) {
         let members = self.promises.context.view.with_directory(lasting_members);
         self.schedule.set_members(members);

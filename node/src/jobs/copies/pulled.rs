@@ -1,8 +1,7 @@
 //! Frees a CI job's disk of *pulled* paths: those that Nix has fetched from a cache other than the job's own.
 //!
 //! The job pushes them along with the outputs that refer to them, and needs to store them only until members have
-//! *promised* to keep them. Eviction only drops a path. Garbage collection then frees its bytes, by rewriting the
-//! *packs*, the files in which the store bundles chunks of NARs.
+//! promised them. Eviction only drops a path. Garbage collection then frees its bytes, by rewriting the packs.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -78,8 +77,8 @@ impl UncollectedGarbage {
     }
 }
 
-/// Evicts the paths that another cache has too, once a *server* (a member that keeps all paths) or enough other members
-/// have promised them. Returns their compressed size.
+/// Evicts the paths that another cache has too, once a server or enough other members have promised them. Returns their
+/// compressed size.
 pub(crate) fn evict_pulled(planner: &PathPlanner) -> Result<u64, LogChangeError> {
     let context = &planner.promises.context;
     let store = &context.local.store;

@@ -1,9 +1,5 @@
-//! Takes changed paths from a queue. The *planner* compares each with the cluster's *directory* of paths, and chooses
-//! [`PathAction`]s. It executes the local ones itself. This worker executes the others, which need members to *promise*
-//! (commit) to keep a path, or to send data.
-//!
-//! A *rival* is a version of a path (the same path with another NAR) that wins over the stored one. *Attachments* are a
-//! path's build log and realisations. A *sweep* is a scan of all paths, which finds the work that is not in the queue.
+//! Takes changed paths from a queue, and has the planner choose their [`PathAction`]s. The planner executes the local
+//! ones itself. This worker executes the others, which need members to promise a path, or to send data.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -200,9 +196,9 @@ impl PathQueueWorker {
         unfinished
     }
 
-    /// Evicts versions that this node need not keep. A `successor` is a member that has promised one instead, and
-    /// `successor_of_handover` also requires enough copies elsewhere and that no member is still fetching or verifying
-    /// (`Working`). Even evicted versions are planned again, as their attachments remain.
+    /// Evicts versions that this node need not keep. Besides a successor, `successor_of_handover` requires enough
+    /// copies elsewhere and that no member is still fetching or verifying (`Working`). Even evicted versions are
+    /// planned again, as their attachments remain.
     async fn hand_over(&self, id: CacheId, versions: Vec<PathVersion>) -> RetryBackoffByPath {
         let mut retries: RetryBackoffByPath = versions
             .iter()

@@ -1,8 +1,7 @@
 //! Requests more copies from members for the paths that have too few. Such a run is called a *repair*.
 //!
-//! A member delays its reply until its downloads start, which paces the repair. It replies `Working` until it has
-//! the path, and then *promises* to keep it. A *search* collects the replies for one path. A *server* is a member that
-//! keeps all paths, a *durable* path is in the cluster's S3 bucket, and a *sole* path is only on this node.
+//! A member delays its reply until its downloads start, which paces the repair. It replies `Working` until it has the
+//! path, and then promises it.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -83,8 +82,8 @@ impl CopyRepairer {
         PromiseRequester::new(Arc::clone(&self.responder), id, SearchGoal::Repair)
     }
 
-    /// Requests copies of the paths that still need them according to the planner, which compares each stored path with
-    /// the cluster's state. Its other actions are left to another job. Returns whether a member is fetching any path.
+    /// Requests copies of the paths that still need them according to the planner. Its other actions are left to
+    /// another job. Returns whether a member is fetching any path.
     async fn request(
         &self,
         id: CacheId,

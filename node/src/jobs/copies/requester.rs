@@ -1,8 +1,7 @@
-//! Requests *promises* from members, including this node: commitments to keep a copy of a path.
+//! Requests promises from members, including this node.
 //!
-//! A [`PromiseSearch`] chooses the next members for one *version* (a path with one particular NAR), and collects their
-//! replies. This file sends the requests, one per member for many versions. A *repair* adds copies, and a *handover*
-//! replaces this node's copy. *Legacy* members run an older release that logs no promises, and get older requests.
+//! A [`PromiseSearch`] chooses the next members for one version, and collects their replies. This file sends the
+//! requests, one per member for many versions. Legacy members log no promises, and get older requests.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,10 +1,9 @@
-//! Handles requests from members to keep a copy of a path: it verifies or fetches the path, and then *promises* it,
-//! which means that it records in its log that it keeps the path.
+//! Handles requests from members to keep a copy of a path: it verifies or fetches the path, and then promises it.
 //!
-//! [`EvaluatedKeepRequest::next_step`] decides for each *version*, which is a path with one particular NAR. Slow work
-//! continues in the background. The reply is then `Working`, and the requester tries again later. In a *handover*, the
-//! requester wants to drop its own copy. This node must first have read the members' logs up to the request's
-//! `frontiers`, since it might delete a path whose latest push it has not seen.
+//! [`EvaluatedKeepRequest::next_step`] decides for each version. Slow work continues in the background. The reply is
+//! then `Working`, and the requester tries again later. In a handover, the requester wants to drop its own copy. This
+//! node must first have read the members' logs up to the request's `frontiers`, since it might delete a path whose
+//! latest push it has not seen.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

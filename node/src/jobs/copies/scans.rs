@@ -1,5 +1,5 @@
-//! Runs the periodic scans of all paths. A *sweep* by the [`StoreSweeper`] finds stored paths that differ from the
-//! members' *logs* (their replicated lists of changes), and the [`ReplicationMonitor`] finds paths with too few copies.
+//! Runs the periodic scans of all paths. The [`StoreSweeper`] finds stored paths that differ from the directory, and
+//! the [`ReplicationMonitor`] finds paths with too few copies.
 
 use std::sync::Arc;
 use std::time::Duration;

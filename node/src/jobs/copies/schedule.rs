@@ -1,6 +1,5 @@
-//! Schedules *counts*, which find the paths with too few copies in the cluster, and *repairs*, which ask members to
-//! copy them. Both scan all paths, so they are followed by a *rest* that grows with the time that they took. While no
-//! member accepts the missing copies, repairs become rare.
+//! Schedules the counts of paths with too few copies, and their repairs. Both scan all paths, so they are followed by a
+//! rest that grows with the time that they took. While no member accepts the missing copies, repairs become rare.
 
 use std::collections::BTreeSet;
 use std::time::Duration;

@@ -1,8 +1,7 @@
-//! Scans the *directory*, the cluster's list of paths, for versions that need another copy. All functions here block.
+//! Scans the directory for versions that need another copy. All functions here block.
 //!
-//! A *version* is a path with one particular NAR. It has a *shortfall* if too few members have promised to keep it, or
-//! if this node is a *server* (it keeps all paths: `copies = "all"`) and has not. A *sole* copy is on no other member.
-//! A *durable* path is in the cluster's S3 bucket.
+//! A version has a *shortfall* if too few members have promised it, or if this node is a server and has not. A *sole*
+//! copy is on no other member.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,4 @@
-//! Runs *sweeps*, which compare the entire store with the *directory* (what the members' logs say about all paths).
-//! Each path that differs is *planned*: the planner decides what to do about it, such as to announce or delete it.
+//! Runs sweeps, which compare the entire store with the directory, and plan each path that differs.
 //!
 //! Changed paths are normally queued one by one. A sweep finds the others: after a start, an eviction or damage, and
 //! after too many changes to list. A sweep of depth `Store` compares which NAR each path has, and one of depth
@@ -76,8 +75,8 @@ impl StoreSweeper {
     }
 }
 
-/// Plans the paths that differ, and brings this node's promises (to keep a path) and announcements of stored NARs in
-/// line with the store. A `Records` sweep first completes the removals that members of older releases left unfinished.
+/// Plans the paths that differ, and brings this node's promises and announcements of stored NARs in line with the
+/// store. A `Records` sweep first completes the removals that members of older releases left unfinished.
 fn sweep(planner: &PathPlanner, depth: SweepDepth) -> Result<(), LogChangeError> {
     if depth == SweepDepth::Records {
         planner.announcer.review_removals();

@@ -11,8 +11,8 @@ use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::request::ReadClock;
 use crate::sys::clock::unix_now;
 
-/// Returns how far the local clock is ahead of the S3 bucket's, if this node is a *keeper* (may write the bucket), or
-/// else of the median of a few peers. Returns zero if the clock is behind, and `None` if there is no reply.
+/// Returns how far the local clock is ahead of the bucket's, if this node is a keeper, or else of the median of a few
+/// peers. Returns zero if the clock is behind, and `None` if there is no reply.
 pub(crate) async fn clock_ahead(
     context: &ClusterContext,
     bucket: Option<&SharedBucket>,

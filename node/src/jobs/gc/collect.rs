@@ -80,7 +80,7 @@ async fn run_steps(
     };
     let jobs_for_expiry = Arc::clone(jobs);
     let expired = blocking(move || {
-        // Members first learn of this node's retention periods, and of its reads (`touches`) in all caches.
+        // Members first learn of this node's retention periods, and of its reads in all caches.
         if !expiry.dry_run
             && let Some(cluster) = jobs_for_expiry.cluster.get()
         {

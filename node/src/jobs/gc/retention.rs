@@ -4,10 +4,10 @@
 //! also retains its references, unless the cache disables that. These settings belong to the cache and not to a node,
 //! since one node can neither expire paths that others retain nor retain paths that others expire.
 //!
-//! In a cache that is shared with a cluster, a read on any node counts. Nodes publish their reads (*touches*) about
-//! hourly in their logs, which all members read, and one connected writer publishes the removals. A removal names only
-//! the records that its author knows, so a concurrent push survives. If a node knows of a read, pin or referrer that
-//! the author had not seen, it announces the path again instead of deleting it (see `cluster/paths/retention/`).
+//! In a cache that is shared with a cluster, a read on any node counts. Nodes publish their reads about hourly, and one
+//! connected writer publishes the removals. A removal names only the records that its author knows, so a concurrent
+//! push survives. If a node knows of a read, pin or referrer that the author had not seen, it announces the path again
+//! instead of deleting it (see `cluster/paths/retention/`).
 //!
 //! When a period is set or changed, nodes publish their reads at once. Nothing expires under the new period until those
 //! records have had time to arrive (`announce_lag`).

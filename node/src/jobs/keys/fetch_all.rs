@@ -32,7 +32,7 @@ pub(crate) async fn fetch_all(
 }
 
 /// Downloads one path if it is missing and fits into the store. It counts against `copy_permits`, the limit on
-/// concurrent downloads of the replicas that other members ask this node to keep.
+/// concurrent downloads of the copies that other members ask this node to keep.
 async fn fetch(
     paths: &Arc<ClusterPathFetcher>,
     cache: &SharedCache,

@@ -1,6 +1,5 @@
-//! Adds signatures to paths after a key rotation. Each member of a cluster announces its paths as *records* in its own
-//! *log*, which all members read. A *note* is a record with only signatures. Unlike a new path record, it does not
-//! require the node to have the NAR, and cannot bring back a removed path.
+//! Adds signatures to paths after a key rotation. A *note* is a record with only signatures. Unlike a new path record,
+//! it does not require the node to have the NAR, and cannot bring back a removed path.
 
 use attic_p2p::record::{AddedPathSignatures, PathRecord, Record, SignatureNotes};
 use attic_store::PathInfo;
@@ -11,7 +10,7 @@ use crate::cluster::directory::view::DirectoryView;
 use crate::cluster::replica::writer::{LogWriter, PendingCommit};
 
 /// Signs paths with all keys of the cache that this node has. The caller must have checked that they may be signed. A
-/// path has only one note, so all its versions (its different NARs) must be adjacent in `paths`. This call blocks.
+/// path has only one note, so all its versions must be adjacent in `paths`. This call blocks.
 pub(crate) fn write_notes(
     writer: &LogWriter,
     view: &DirectoryView,

@@ -1,11 +1,10 @@
 //! Signs a cache's existing paths after this node receives a new key.
 //!
-//! A scan first signs the paths in this node's store. Then it signs the *records* by which members announce paths in
-//! their replicated logs (read through `view`), by logging *notes*: records that carry only signatures. An owner of the
-//! cache writes notes for all paths, and any other member for those that it has announced.
+//! A scan first signs the paths in this node's store. Then it signs the paths in the directory, by logging notes. An
+//! owner of the cache writes notes for all paths, and any other member for those that it has announced.
 //!
 //! This node's *former* keys (`held_keys`) are those with which it signed before. It may have gone on using one that
-//! the cluster had already *retired*, as during a network partition. Nobody trusts those paths until they are resigned.
+//! the cluster had already retired, as during a network partition. Nobody trusts those paths until they are resigned.
 //!
 //! `settings.signing` marks the pending work, so it resumes after a restart. Without that marker, no paths are read.
 
@@ -32,7 +31,6 @@ pub(crate) struct PathResigner {
     pub(crate) scans: BTreeMap<CacheName, ResignScan>,
 }
 
-/// The progress of a scan over the paths of one cache.
 pub(crate) struct ResignScan {
     key: PublicKey,
     stage: ResignStage,

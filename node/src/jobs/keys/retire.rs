@@ -1,9 +1,8 @@
 //! Retires a cache's old signing keys: removes them from its settings, and their signatures from its paths.
 //!
 //! A path that only the old keys have signed would become unusable, so it is signed with the current key first. In a
-//! cluster, an *owner* of the cache does this by appending *notes*, records with only signatures, to its replicated
-//! log. *Legacy* members run an older release that ignores notes. While there are any, the path is also *renewed*: it
-//! gets a complete new record, which the owner may write only if it has the NAR.
+//! cluster, an owner of the cache does this by logging notes, which legacy members ignore. While there are such
+//! members, the path is also renewed: it gets a complete new record, which the owner may write only if it has the NAR.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -161,7 +160,7 @@ impl SharedCacheKeyRetirer {
             .await
     }
 
-    /// Writes notes for the next page's paths that have a version (NAR) no remaining key has signed. Returns the page.
+    /// Writes notes for the next page's paths that have a version that no remaining key has signed. Returns the page.
     fn sign_page(
         &self,
         after: Option<StorePathHash>,

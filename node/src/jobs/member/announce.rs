@@ -1,5 +1,4 @@
-//! Two background workers that *announce* to the cluster which paths this node has, and which ones its clients have
-//! fetched (*reads*). To announce is to append a *record* to this node's *log*, the list of changes that members read.
+//! Two background workers that announce which paths this node has, and which ones its clients have read.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,8 +15,8 @@ use crate::cluster::replica::writer::HasLogWriter;
 use crate::cluster::start::LogWritingComponents;
 use crate::sys::worker::{UNTIL_WOKEN, Worker};
 
-/// The worker that announces the paths in the *outbox*, the persistent list of stored paths that may not be in the log
-/// yet. When a cache is newly shared with the cluster, it also announces its existing paths, a page at a time.
+/// The worker that announces the paths in the outbox. When a cache is newly shared with the cluster, it also announces
+/// its existing paths, a page at a time.
 pub(super) struct OutboxAnnouncer {
     announcer: Arc<PathAnnouncer>,
     configs: Arc<CacheConfigWriter>,

@@ -1,5 +1,4 @@
-//! Ensures that this node has the *cluster key* exactly while it is an *administrator*, a member that admits and
-//! revokes others. The key signs the members' certificates, and the records that change their rights.
+//! Ensures that this node has the cluster key exactly while it is an administrator.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +20,7 @@ use crate::cluster::replica::writer::HasLogWriter;
 use crate::sys::worker::{UNTIL_WOKEN, Worker};
 
 /// The worker that fetches the key after a promotion, and deletes it after a demotion once another administrator has
-/// confirmed that it has the key. It also withdraws the *tickets* (invitations) of revoked nodes, so none can rejoin.
+/// confirmed that it has the key. It also withdraws the tickets of revoked nodes, so none can rejoin.
 pub(super) struct ClusterKeyWorker {
     records: Arc<MemberRecords>,
     context: ClusterContext,
@@ -89,7 +88,7 @@ fn due_key_action(records: &MemberRecords) -> Option<ClusterKeyAction> {
 }
 
 /// Makes this node an administrator with the key that it has, after founding the cluster or when no administrator is
-/// left. It grants itself all caches and the role `Keeper`, which may write the cluster's S3 bucket.
+/// left. It grants itself all caches and the role `Keeper`.
 fn claim_admin_rights(records: &MemberRecords) -> Result<(), ClusterFileError> {
     let members = &records.members;
     if let Some(key) = members.cluster_key() {

@@ -1,7 +1,7 @@
-//! Publishes this node's name and addresses (its *contact*) in its *log*, the list of changes that all members read.
-//! Contacts are needed only in a cluster of more than `full_mesh` members, which no longer all stay connected but dial
-//! each other on demand. Publishing starts at half that size, so that the contacts are known by then. Until then
-//! only the name is published, so that a restored machine can tell which members to revoke.
+//! Publishes this node's name and addresses (its *contact*) in its log. Contacts are needed only in a cluster of more
+//! than `full_mesh` members, which no longer all stay connected but dial each other on demand. Publishing starts at
+//! half that size, so that the contacts are known by then. Until then only the name is published, so that a restored
+//! machine can tell which members to revoke.
 
 use std::convert::Infallible;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
 //! Announces that this machine is *paused*: its user wants it to work for other members only if no other can. It also
-//! tells the network which members to *spare* as relays: those that are paused or have a limited upload rate.
+//! tells the network which members to spare as relays: those that are paused or have a limited upload rate.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -17,8 +17,7 @@ use crate::sys::clock::until_next_second;
 use crate::sys::task::blocking;
 use crate::sys::worker::{UNTIL_WOKEN, Worker};
 
-/// When a pause begins or ends, this worker calls `introduce`. That appends a *presence record*, a heartbeat with this
-/// member's state, to its *log*, the list of changes that all members read.
+/// When a pause begins or ends, this worker calls `introduce`, which appends a `Presence` record to the log.
 pub(super) struct PauseAnnouncer {
     records: Arc<MemberRecords>,
     context: ClusterContext,

@@ -21,7 +21,7 @@ use crate::sys::worker::Worker;
 
 /// The worker that saves peers' addresses to a file, and keeps this node's membership current with [`update_records`].
 pub(super) struct MembershipUpkeepWorker {
-    /// Writes this node's membership records to its replicated log, and gives access to the cluster's files.
+    /// Writes this node's membership records to its log, and gives access to the cluster's files.
     records: Arc<MemberRecords>,
     addresses: Arc<AddressBook>,
     saved: Vec<Multiaddr>,
@@ -81,8 +81,8 @@ impl Worker for MembershipUpkeepWorker {
 }
 
 /// Renews this node's certificate when due, and publishes it and a periodic sign of life in its log (`introduce`). It
-/// then appends the *unlogged* records: revocations learnt and rights granted in handshakes, so far only in memory.
-/// On a node that has the key that admits members, it also refreshes that key's backup file.
+/// then appends the unlogged records: revocations learnt and rights granted in handshakes, so far only in memory. On a
+/// node that has the cluster key, it also refreshes that key's backup file.
 fn update_records(records: &MemberRecords) -> Result<(), LogChangeError> {
     // The cluster forgets removals of paths after a while. A node that was offline for longer must not announce its old
     // paths again, which could bring removed ones back. The absence is saved so that this still holds after a restart.

@@ -1,5 +1,4 @@
-//! Renews this node's membership certificate before it expires. Only an *administrator*, a member with the cluster's
-//! key, can issue one.
+//! Renews this node's certificate before it expires. Only an administrator can issue one.
 //!
 //! A node that dials an administrator is renewed in the handshake, but one that stays connected has to send a request.
 //! It tries every peer, because administrators of older versions are not announced. The other peers decline quickly.
@@ -27,7 +26,7 @@ pub(super) struct CertificateRenewer {
     records: Arc<MemberRecords>,
     context: ClusterContext,
     changes: EventSubscription,
-    /// Whether there is a new certificate that is not yet in this node's log, from which the other members learn it.
+    /// Whether there is a new certificate that is not in this node's log yet.
     is_renewed: bool,
 }
 

@@ -1,5 +1,5 @@
-//! Saves on the local disk when each *pack* (a bundle of chunks) in the S3 bucket became garbage. A pack is deleted
-//! only after a grace period, as reads may be in flight, and this list lets that period continue across a restart.
+//! Saves on the local disk when each pack in the bucket became garbage. A pack is deleted only after a grace period, as
+//! reads may be in flight, and this list lets that period continue across a restart.
 
 use std::collections::BTreeMap;
 

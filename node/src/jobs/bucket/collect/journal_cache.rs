@@ -1,6 +1,5 @@
-//! Caches what a garbage collection of the S3 bucket has read from its *journals*. Their entries list the packs
-//! (bundles of chunks) that each path needs, and carry *segments* (numbered batches of records) of every member's log
-//! of changes. Entries never change, so the next collection has to read only the new ones.
+//! Caches what a garbage collection of the bucket has read from its journals. Entries never change, so the next
+//! collection has to read only the new ones.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 

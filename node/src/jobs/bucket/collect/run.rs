@@ -1,13 +1,9 @@
-//! Performs one garbage collection of the *packs* (bundles of chunks) in the S3 bucket.
+//! Performs one garbage collection of the packs in the bucket.
 //!
-//! Every member publishes its paths as *records* in its log, in numbered batches called *segments*. A *dot* is a
-//! record's [`RecordId`], and a record is *durable* once its data is in the bucket. Each *keeper*, a member that writes
-//! the bucket, has a *journal* there, with copies of the segments and *references*: the packs that each record needs.
-//!
-//! The [`Collector`] state machine orders the requests, and this module performs them. A keeper first *condemns* a pack
-//! by naming it in an object that all keepers read. If the pack is still unused after that, the keeper *dooms* it
-//! (makes the deletion final) and deletes it; otherwise the pack is *saved*. A pack is condemned only after it has been
-//! garbage for `s3.grace` by the local clock, as reads may be in flight. Safety does not depend on this delay.
+//! The [`Collector`] state machine orders the requests, and this module performs them. A keeper first condemns a pack.
+//! If the pack is still unused after that, the keeper dooms it, which makes the deletion final, and deletes it;
+//! otherwise the pack is saved. A pack is condemned only after it has been garbage for `s3.grace` by the local clock,
+//! as reads may be in flight. Safety does not depend on this delay.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::mem::take;
@@ -434,8 +430,8 @@ impl CollectionRun<'_> {
         }
     }
 
-    /// Repacks the live data of *sparse* packs, of which less than half is needed, and of small packs if there are
-    /// many. A later run deletes the old packs. Returns the number of paths written.
+    /// Repacks the live data of sparse packs, of which less than half is needed, and of small packs if there are many.
+    /// A later run deletes the old packs. Returns the number of paths written.
     async fn rewrite_sparse(
         &self,
         plan: &CollectionPlan,
@@ -531,7 +527,7 @@ impl CollectionRun<'_> {
         Ok(packs & &all.iter().map(|listed| listed.pack).collect())
     }
 
-    /// Deletes old versions of this keeper's condemnations, and obsolete *marks* (objects that flag a damaged pack).
+    /// Deletes old versions of this keeper's condemnations, and obsolete marks of damaged packs.
     async fn delete_outdated(&self) -> Result<(), CollectError> {
         let keys = keys(&*self.bucket.remote, CONDEMNATIONS).await?;
         let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
