@@ -1,24 +1,45 @@
 //! The protocols between nodes: cluster membership, the directory of paths, and NAR transfer.
 //!
-//! The crate has two halves. The *state machines* take events and return actions, with time and randomness as
-//! arguments, so a simulator runs the same code as a node. The *network* moves their messages over libp2p.
+//! The crate has two halves. The state machines take events and return actions, with time and randomness as arguments,
+//! so a simulator runs the same code as a node. The [`network`] is the one task that owns all connections, each built
+//! on the [`transport`], and moves their messages over libp2p.
 //!
-//! Words to know:
+//! Words to know, about [`membership`]:
 //!
-//! - a node's **identity** is its ed25519 key ([`identity`]); its public half names it everywhere;
-//! - a **certificate** makes it a member of a cluster, with rights to certain caches ([`membership`]); without one it
-//!   does not get past the handshake ([`transport::gate`]);
-//! - every node writes a signed **log** of changes ([`record`]), in batches ([`segment`]); the [`directory`] of caches
-//!   and paths is derived from all logs, and a [`replica`] syncs them by gossip and reconciliation ([`reconcile`]);
-//! - a log's **tip** is its last segment, and to **fold** a segment is to apply it to the directory;
-//! - a **keeper** is a member that may write the S3 bucket. It writes a [`journal`] there, and its [`collector`]
-//!   deletes the unreferenced packs, which are files of NAR chunks;
-//! - the records of a **private** cache are encrypted for its readers ([`private`]);
-//! - a **fetch** ([`mod@fetch`]) gets one NAR from several peers at once, a [`provider`] serves its
-//!   requests, in the frames of [`wire`];
-//! - a **promise** binds a member to keep a path, and [`copies`] decides who is asked for one;
-//! - a **claim** tells the others that a member is building a derivation ([`builds`]);
-//! - the [`network`] is the one task that owns all connections, each built on the [`transport`].
+//! - A node's **identity** is its ed25519 key ([`identity`]). The public half names it everywhere.
+//! - A **member** is a node with a **certificate**, which gives it rights to certain caches. Other nodes do not get
+//!   past the handshake ([`transport::gate`]). A CI job is a temporary member.
+//! - The **cluster key** is the root of trust for all certificates. An **administrator** is a member that has it.
+//! - A **ticket** is the line of text with which a node joins ([`membership::ticket`]).
+//!
+//! About the shared state:
+//!
+//! - Each member is the **author** of one signed **log**, to which it appends its changes as **records** ([`record`]).
+//!   It **announces** something by writing such a record. A **dot** is a record's id ([`ids::RecordId`]).
+//! - A log is a hash chain of **segments**, which are numbered batches of records ([`segment`]). Its **tip** is the
+//!   last one. Every member's [`replica`] keeps all logs, and syncs them by gossip and reconciliation ([`reconcile`]).
+//! - The **directory** is the state of members, caches and paths that each node derives from the logs ([`directory`]).
+//!   To **fold** a segment is to apply its records to the directory.
+//! - A record is **live** while it has an effect, that is, until it is removed or superseded. A **checkpoint** compacts
+//!   a log: it is a series of segments that restate the live records and replace all earlier segments.
+//! - The records of a private cache are **sealed**: encrypted for its readers ([`private`]).
+//!
+//! About paths:
+//!
+//! - A **version** of a path is the path with one particular NAR.
+//! - A **holder** is a member that has announced that it stores a NAR. A **fetch** ([`mod@fetch`]) gets one NAR from
+//!   several peers at once, and a [`provider`] serves its requests, in the frames of [`wire`].
+//! - A **promise** binds a member to keep a path until another member or the bucket has it ([`handover`]). Only
+//!   promised copies count, and [`copies`] decides who is asked for one. A **server** stays on and keeps every path.
+//! - A **pin** is a name for a path, which protects it from expiry and eviction.
+//! - A **quarantine** removes a faulty path. Only a push by a member that has seen the quarantine brings it back.
+//! - A **claim** tells the others that a member is building a derivation ([`builds`]).
+//!
+//! About the S3 bucket:
+//!
+//! - A **keeper** is a member that may write the bucket. Its [`collector`] deletes the packs that no path needs.
+//! - A keeper's **journal** in the bucket lists the packs that each path needs, and backs up the logs ([`journal`]).
+//! - A record is **durable** once a keeper has verified that its data is in the bucket.
 //!
 //! This example works with every later version. All other items of the crate are internal, and may change.
 //!
