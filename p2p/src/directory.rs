@@ -1,22 +1,21 @@
-//! The cluster's state, *folded* (derived by applying records in order) from the logs of all members.
+//! The cluster's state, folded from the logs of all members: the caches, their paths and the holders of each NAR.
 //!
-//! Every node writes a log of signed *segments* (numbered batches of records) and forwards all other logs. The
-//! directory derives from them the caches, their paths and the *holders* of each NAR, which are the members that store
-//! it. It depends only on the logs, not on arrival order, time or the folding node (see [`Directory::digest`]).
+//! It depends only on the logs, not on arrival order, time or the folding node (see [`Directory::digest`]).
 //!
-//! - A record is permanently identified by its [`RecordId`], or *dot*. A removal names the dots of a path's records, so
-//!   a concurrent push survives and a replay cannot restore a removed path.
+//! - A path record is *published* if a writer of the cache wrote it and it is not removed.
+//! - A removal names the dots of a path's records, so a concurrent push survives and a replay cannot restore a removed
+//!   path.
 //! - A user's removal, unlike an expiry, also leaves a *tombstone* with its time. It cancels records that republish an
 //!   earlier push, whose dots the removal could not know ([`Directory::removed_since`]).
 //! - Each log is folded in order, without gaps. A segment that names records of another log waits for them
-//!   ([`SegmentRejection::Waiting`]). Checkpoints (compacted logs) that name each other take effect together.
+//!   ([`SegmentRejection::Waiting`]). Checkpoints that name each other take effect together.
 //! - Trust is checked at query time, against the certificates and keys valid then. A certificate counts only in its own
 //!   node's log.
-//! - All records of a node that *forks* its log (signs two different segments with one number) are ignored. A
-//!   revocation states how much of the node's log counts.
-//! - A CI job's log is dropped (*forgotten*) once an administrator has copied the records that still count to its own.
-//! - Records of private caches are encrypted (*sealed*), and folded by nodes with the keys ([`crate::private`]). Their
-//!   state is kept separate, so digests and public holders are the same with and without keys.
+//! - A *void* segment does not count. A fork ([`ForkProof`]) voids a whole log, and a revocation voids it past the
+//!   segment that it states, the *cut*.
+//! - A CI job is *forgotten*, and its log dropped, once an administrator has copied the live records to its own log.
+//! - Sealed records are folded by nodes with the keys ([`crate::private`]). Their state is kept separate, so digests
+//!   and public holders are the same with and without keys.
 //!
 //! **Memory**: paths are only indexed, at a measured 70 to 125 bytes for a path with ten holders. A path's references
 //! add 16 bytes, plus 4 for each of them. The records are read back from the [`LogStore`].
@@ -59,44 +58,44 @@ pub use crate::directory::views::{
     RenewalOfRemovedPush, fallback_names,
 };
 
-mod attachments; // The build logs and realisations of paths.
+mod attachments;
 mod author; // How far one log is folded, and its checkpoint.
-mod changes; // Notifications of what a fold has changed.
+mod changes;
 mod check; // Whether a segment may be folded.
-mod checkpoint; // The contents of a node's next checkpoint.
-mod digest; // Hashes by which two nodes compare their directories.
+mod checkpoint;
+mod digest;
 mod ended_jobs; // When the log of a CI job may be dropped.
-mod fold; // Applies segments.
-mod forgotten_jobs; // The CI jobs whose logs were dropped.
-mod holders; // A compact index from NARs to members.
-mod interner; // Small numbers for the ids of nodes and caches.
-mod last_use; // When paths were last read, from records called *touches*.
-mod live; // Which records of a log still have an effect.
-mod path_parts; // Path records that are split because of their length.
-mod position; // The position of a record in its log.
-mod private_caches; // Private caches, and the *grants* that give members their keys.
-mod promises; // Members' commitments to keep copies, and their heartbeats.
-mod pushers; // Which members have pushed a path.
-mod query; // Lookups of caches, paths, holders and *pins* (names that protect a closure from expiry).
-mod rejection; // Why a segment is rejected.
+mod fold;
+mod forgotten_jobs;
+mod holders;
+mod interner;
+mod last_use;
+mod live; // Which records a checkpoint restates.
+mod path_parts;
+mod position;
+mod private_caches;
+mod promises; // Promises and heartbeats.
+mod pushers;
+mod query; // Lookups of caches, paths, holders, pins and grants.
+mod rejection;
 mod removals; // Whether a path is still in its cache.
 mod repeats; // The records of ended CI jobs that an administrator must repeat.
 mod scans; // Queries that scan all paths of a cache.
-mod signature_notes; // *Notes*: records that add signatures to a path.
-mod sorted_set; // The compact set that the indexes use.
-mod statements; // Collections of signed statements, such as certificates.
-mod tokens; // Revoked client tokens.
+mod signature_notes;
+mod sorted_set;
+mod statements;
+mod tokens;
 mod trust; // Whose records count.
 mod views; // The result types of queries.
 
-/// The directory is compared with a peer's in this many parts (shards), split by the first byte of each hash.
+/// The directory is compared with a peer's in this many *shards*, split by the first byte of each hash.
 pub const SHARDS: usize = 256;
 /// The version of the fold rules. Digests are comparable only with equal versions and log tips.
 /// Increase it whenever the same logs fold to different rows.
 pub const FOLD_VERSION: u64 = 7;
 
-/// In-memory indexes of the records of all logs. Their entries (*rows*) number nodes as `u32` and caches as `u16`, and
-/// shorten the hashes of NARs and paths to *tags* of 8 bytes.
+/// In-memory indexes of the records of all logs. Their rows number nodes as `u32` and caches as `u16`, and shorten the
+/// hashes of NARs and paths to tags of 8 bytes.
 ///
 /// Every row names the log that it came from, so one log can be taken out and folded again. Proofs of forks,
 /// revocations and the lists of ended CI jobs stay even then, because they must never be undone.
@@ -120,10 +119,10 @@ pub struct Directory {
     promises: BTreeMap<CacheId, HolderIndex>,
     removals: SortedSet<RemovalRow>,
     tombstones: SortedSet<Tombstone>,
-    /// The NARs that each *quarantine* (a removal as bad) bans. Older releases lack this, so the digest leaves it out.
+    /// The NARs that each quarantine bans. Older releases lack this, so the digest leaves it out.
     quarantined_versions: BTreeMap<Tombstone, Vec<NarTag>>,
     notes: SortedSet<AddedSignaturesRow>,
-    /// The names of retired signing keys, by cache and author. They come from notes, the records that re-sign paths.
+    /// The names of retired signing keys, by cache and author. They come from notes.
     ended_keys: BTreeMap<(u16, u32), BTreeSet<String>>,
     attachments: SortedSet<AttachmentRow>,
     /// The `key`, `hash` and `author` of each attachment.
@@ -282,7 +281,7 @@ impl Directory {
         self.author(node).map_or(0, |author| author.head.seq)
     }
 
-    /// The *tip* of the log of `node`, which is its last folded segment.
+    /// The last folded segment of the log of `node`.
     pub fn tip(&self, node: NodeId) -> LogTip {
         let head = self.author(node).map(|author| author.head);
         head.unwrap_or_else(|| LogTip::before_first(node, &self.cluster))
@@ -338,7 +337,7 @@ impl Directory {
         self.authors.get(&self.nodes.number(&node)?)
     }
 
-    /// The log's *cut*: its last segment that counts, if a revocation sets one. 0 for a CI job whose log was dropped.
+    /// The last segment of the log that counts, if a revocation sets one. 0 for a CI job whose log was dropped.
     fn cut(&self, node: NodeId) -> Option<u64> {
         if self.is_forgotten(node) {
             return Some(0);
@@ -437,7 +436,7 @@ struct Tombstone {
     reason: RemovalReason,
 }
 
-/// Indexes the newest note (added signatures) of `author` for a path.
+/// Indexes the newest note of `author` for a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct AddedSignaturesRow {
     cache: u16,

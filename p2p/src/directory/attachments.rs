@@ -1,6 +1,4 @@
-//! Indexes and looks up *attachments*: the build logs and realisations that belong to a store path. Members announce
-//! them by records in their logs. A *dot* is the id of such a record, and to *fold* it is to apply it to the directory
-//! (the cluster's state). Index rows name authors and caches by small numbers, and the record is read from its log.
+//! Indexes and looks up the attachments of store paths. The index only locates a record, which is read from its log.
 
 use attic_store::StorePathHash;
 
@@ -96,8 +94,8 @@ impl Directory {
         Some(())
     }
 
-    /// Whether the attachment still counts, so that a checkpoint (a compaction of its log) must keep it. It does if it
-    /// is its author's newest and its path is live. It also does if its cache is unknown, but not if that has ended.
+    /// Whether a checkpoint must keep the attachment: it is its author's newest, and its path is live. An attachment is
+    /// also kept if its cache is unknown, but not if that has ended.
     pub(super) fn is_live_attachment(
         &self,
         author: u32,

@@ -1,10 +1,9 @@
-//! Tracks how far one node's log has been *folded* (applied to the directory, the cluster's state). A log is a chain of
-//! numbered *segments* of records. A record's *position* is its segment's number and its index there.
+//! Tracks how far one node's log has been folded.
 //!
-//! An author compacts its log with a *checkpoint*: a series of segments, its *parts*, that copy the records still in
-//! effect, with their old positions, and replace all earlier segments. A node that was behind may then receive the
-//! checkpoint without the segments before it, which is a *jump*. A checkpoint takes effect only when it is complete
-//! and the other logs that it depends on have arrived. It is discarded if a part is invalid or the series breaks off.
+//! The segments of a checkpoint are its parts. They copy the live records with their old positions. A node that was
+//! behind may receive the checkpoint without the segments before it, which is a *jump*. A checkpoint takes effect only
+//! when it is complete and the other logs that it depends on have arrived. It is discarded if a part is invalid or the
+//! series breaks off.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -51,7 +50,7 @@ pub(crate) struct LogDependency {
     pub(crate) folded: u64,
 }
 
-/// The parts of one checkpoint that have arrived so far, also called a *run*.
+/// The parts of one checkpoint that have arrived so far.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct CheckpointParts {
     /// The segment number of the first part.
@@ -77,7 +76,7 @@ impl CheckpointParts {
         }
     }
 
-    /// Adds part number `part` of `parts`. Returns false if the segment does not fit; the run must then be discarded.
+    /// Adds part number `part` of `parts`. Returns false if the segment does not fit, and all parts must be discarded.
     fn add(&mut self, segment: &Segment, part: u32, parts: u32) -> bool {
         let Some(validated) = self.validate_part(segment, part, parts) else {
             return false;
@@ -163,7 +162,7 @@ pub(crate) struct DerivedState {
     pub(crate) touched: RecordQuota,
     /// The directory's numbers for the caches that the author's records name, kept to limit how many it may name.
     pub(crate) caches: BTreeSet<u16>,
-    /// The caches for which it has sealed (encrypted) records, readable or not. They are limited apart from `caches`.
+    /// The caches for which it has sealed records, readable or not. They are limited apart from `caches`.
     pub(crate) sealed_caches: BTreeSet<CacheId>,
     /// Whether the key for any sealed record is missing.
     pub(crate) has_undecrypted: bool,
@@ -187,7 +186,7 @@ pub(crate) struct DerivedState {
     pub(crate) path_bytes: u64,
 }
 
-/// The private cache that a record was sealed (encrypted) for. `None` for an unsealed record.
+/// The private cache that a record was sealed for. `None` for an unsealed record.
 pub(crate) type EncryptedForCacheId = Option<CacheId>;
 
 /// Counts unsealed and sealed records separately, in that order, since not every node can read the sealed ones.
@@ -323,7 +322,7 @@ impl AuthorLog {
     }
 }
 
-/// Finds what a segment needs of other logs: the records that it removes (`dots` are their ids), and its `DependsOn`.
+/// Finds what a segment needs of other logs: the records that it removes, and its `DependsOn`.
 pub(crate) fn log_dependencies(segment: &Segment) -> BTreeMap<NodeId, LogDependency> {
     let mut needs: BTreeMap<NodeId, LogDependency> = BTreeMap::new();
     // Most records have no dependencies, so skip decoding them.

@@ -1,5 +1,4 @@
-//! Notifications of what may have changed in the *directory*, the cluster state that each node derives from the
-//! members' logs. They arise when it *folds* (applies) a *segment*, which is a signed batch of one log's records.
+//! Notifications of what a fold may have changed in the directory.
 
 use attic_store::StorePathHash;
 
@@ -35,7 +34,7 @@ pub enum DirectoryChange {
     PromiseWithdrawn(CacheId),
     /// The pins of this cache changed.
     Pins(CacheId),
-    /// The named node declared records durable, that is, stored in the bucket.
+    /// The named node declared records durable.
     Durable(NodeId),
     /// Too many changes to list. Query everything again.
     Everything,
@@ -46,7 +45,7 @@ pub enum DirectoryChange {
 pub struct FoldResult {
     /// Possible changes, in no particular order.
     pub changes: Vec<DirectoryChange>,
-    /// For each node whose checkpoint (compacted log) took effect, the number of the first segment to keep.
+    /// For each node whose checkpoint took effect, the number of the first segment to keep.
     pub obsolete_before: Vec<(NodeId, u64)>,
 }
 

@@ -1,9 +1,7 @@
-//! Checks that a *segment*, a numbered batch of one member's log records, may be *folded*: applied to the *directory*,
-//! which is the cluster's state as derived from all members' logs.
+//! Checks whether a segment may be folded.
 //!
-//! An ordinary segment is folded as soon as it is accepted (*received*). A *checkpoint* is a snapshot of a log in
-//! several segments (*parts*), and is folded only once all parts and the logs that it depends on are there. It replaces
-//! all earlier segments, so a node that lacks those may *jump* to it. A *fork* is two conflicting segments of one log.
+//! An ordinary segment is folded as soon as it is received. A checkpoint is folded only once all its parts and the logs
+//! that it depends on are there. It replaces all earlier segments, so a node that lacks those may jump to it.
 
 use std::collections::BTreeMap;
 
@@ -29,7 +27,6 @@ impl Directory {
         if self.forks.contains(&head.node) {
             return Err(SegmentRejection::ForkedEarlier);
         }
-        // The *cut* is the last segment that counts in a revoked member's log.
         if self.cut(head.node).is_some_and(|cut| head.seq > cut) {
             return Err(SegmentRejection::Revoked);
         }
@@ -44,7 +41,7 @@ impl Directory {
         self.check_dependencies(segment)
     }
 
-    /// Whether `node` may write `record` now. Each record of another log that it names, by id (*dot*), must be folded.
+    /// Whether `node` may write `record` now. Each record of another log that it names must be folded.
     pub(crate) fn may_publish(&self, node: NodeId, record: &Record) -> bool {
         let is_known = |other, seq| other == node || self.has_folded(other, seq);
         match record {

@@ -1,5 +1,4 @@
-//! The contents of a node's next *checkpoint*. Each node writes a log of records, in numbered batches (*segments*).
-//! A checkpoint compacts that log: it copies the *live* records, which still have an effect, and replaces all segments.
+//! The contents of a node's next checkpoint.
 
 use std::collections::BTreeMap;
 use std::ops::RangeBounds;

@@ -1,17 +1,16 @@
-//! Hashes the *directory*, the cluster state that each node derives from the members' logs, so that two nodes can
-//! compare theirs. It consists of indexes, whose entries are *rows*. Three of them are hashed in 256 *shards*.
+//! Hashes the directory, so that two nodes can compare theirs. Three of its indexes are hashed in 256 shards.
 //!
 //! Rows refer to nodes and caches by short local numbers, and their order differs between nodes. So each row is hashed
 //! with the full ids, which `name()` looks up, and the hashes are summed. This detects accidents, not forged rows.
 //!
-//! Records of a private cache are *sealed* (encrypted), so only nodes with its key have rows for them. But every node
-//! sees who has sealed records for which cache, so all leave out that author's rows for that cache, and still agree.
+//! Only nodes with a private cache's key have rows for its sealed records. But every node sees who has sealed records
+//! for which cache, so all leave out that author's rows for that cache, and still agree.
 
 use crate::directory::{Directory, PathRow};
 use crate::ids::CacheId;
 
 impl Directory {
-    /// A digest that is equal on nodes that have applied each log up to the same *tip* (last segment). Scans all rows.
+    /// A digest that is equal on nodes that have folded each log up to the same tip. Scans all rows.
     pub fn digest(&self) -> [u8; 32] {
         let mut hasher = blake3::Hasher::new();
         for tip in self.tips() {
@@ -26,8 +25,7 @@ impl Directory {
         *hasher.finalize().as_bytes()
     }
 
-    /// The digest of the rows whose key starts with the byte `shard`: paths, members' promises to keep a path, and
-    /// holders (members that store a NAR). A `tag` is a hash shortened to 8 bytes. Scans only these rows.
+    /// The digest of the paths, promises and holders whose key starts with the byte `shard`. Scans only these rows.
     pub fn shard_digest(&self, shard: u8) -> u128 {
         let mut sum = 0u128;
         for (cache, cache_id) in (0..=u16::MAX).zip(&self.cache_numbers.names) {
@@ -64,8 +62,7 @@ impl Directory {
         author.is_some_and(|author| author.derived.sealed_caches.contains(cache))
     }
 
-    /// Sums the hashes of all other indexes, with one loop for each. `dot` turns a row's `author` and `position` into
-    /// the id of the log record that it refers to. `by` is the node that reported a removal or an upload to the bucket.
+    /// Sums the hashes of all other indexes.
     fn unsharded_sum(&self) -> u128 {
         let name = |number: &u32| self.nodes.name(*number);
         let mut sum = 0u128;
@@ -74,7 +71,6 @@ impl Directory {
             let dot = self.dot(removal.author, removal.position);
             add(hash("removal", (dot, name(&removal.by), removal.reason)));
         }
-        // A tombstone dates a path's removal, a note adds signatures, and an attachment is a build log or realisation.
         for row in self.tombstones.iter() {
             let cache = self.cache_numbers.name(row.cache);
             if !self.is_sealed(row.by, &cache) {
@@ -96,7 +92,6 @@ impl Directory {
                 add(hash("attachment", (cache, row.hash, row.key, dot)));
             }
         }
-        // A record is durable once its data is in the bucket. A touch is the hour in which a node last read a path.
         for durable in self.durable.iter() {
             let dot = self.dot(durable.author, durable.position);
             add(hash("durable", (dot, name(&durable.by))));
@@ -111,7 +106,6 @@ impl Directory {
         for ((id, author), at) in &self.revoked_tokens {
             add(hash("revoked token", (id, name(author), at)));
         }
-        // These are signed statements. A `rank` is one's version and hash, and `carriers` are the logs that contain it.
         for (node, rank, _) in self.members.iter() {
             add(hash("member", (node, rank)));
         }
@@ -125,7 +119,6 @@ impl Directory {
                 }
             }
         }
-        // A grant gives a member a cache's key, and a pin keeps a path from expiring.
         for (subject, rank, _) in self.grants.iter() {
             add(hash("grant", (subject, rank)));
         }
@@ -134,11 +127,10 @@ impl Directory {
                 add(hash("pin", (self.dot(*author, *position), pin)));
             }
         }
-        // A fork means that a node signed two versions of its log. Proofs of it may differ, so they are not hashed.
+        // Nodes may have different proofs of one fork, so the proofs are not hashed.
         for (node, _) in self.forks.iter() {
             add(hash("fork", node));
         }
-        // These are the ended CI jobs whose logs were dropped.
         for node in self.forgotten.nodes() {
             add(hash("forgotten", node));
         }

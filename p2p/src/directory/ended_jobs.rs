@@ -23,7 +23,7 @@ use crate::record::{
 };
 
 impl Directory {
-    /// The CI jobs and former members that will write no more and whose logs this node has completely, the oldest first.
+    /// The CI jobs and former members that will write no more and whose logs this node has completely, oldest first.
     ///
     /// **Errors**: returns a member whose older program would wait for ever for a dropped log.
     pub fn ended_jobs(&self, now: UnixTime) -> Result<Vec<NodeId>, NodeId> {
@@ -67,7 +67,7 @@ impl Directory {
             return false;
         };
         let end = gone_since.max(job.not_after);
-        // The last segments of a killed job may have reached only a member that is offline. And a member that has missed
+        // The last segments of a killed job may have reached only a member that is offline. A member that has missed
         // a checkpoint would take removed records for live without it. In both cases, all members must be back first.
         let needs_heartbeats =
             self.left_at(job.node).is_none() || self.first_needed_seq(job.node) > 1;
@@ -131,7 +131,7 @@ impl Directory {
                 let opened = self.decode_record(author, &entry.record);
                 has_all &= match (opened.record, RecordPosition::of(&entry.dot(job))) {
                     (Some(record), Some(position)) => review.may_drop(position, record)?,
-                    // An unreadable record may go only if it is sealed (encrypted) for a permanently revoked cache.
+                    // An unreadable record may go only if it is sealed for a permanently revoked cache.
                     _ => opened.seal.is_some_and(|cache| self.is_ended(cache)),
                 };
             }
@@ -140,8 +140,8 @@ impl Directory {
     }
 
     /// Builds one record to replace all live records of a path, with their latest times. `None` if they differ, since a
-    /// new author could change which one is served. Also `None` if the path was banned as bad (*quarantined*) or was
-    /// removed after its push, since a repeat must not bring such a path back.
+    /// new author could change which one is served. Also `None` if the path was quarantined or was removed after its
+    /// push, since a repeat must not bring such a path back.
     pub fn merged_path_record<L: LogStore>(
         &self,
         log: &L,
@@ -208,12 +208,12 @@ impl<L: LogStore> JobLogDropCheck<'_, L> {
                 self.may_drop_removals(dots, reason)?
             }
             Record::Unpin(dots) => self.may_drop_removals(dots, RemovalReason::Removed)?,
-            // A live *pin* (a protection from expiry) keeps the log, as a repeat would outlive a concurrent `unpin`.
+            // A live pin keeps the log, as a repeat would outlive a concurrent `unpin`.
             Record::Pin(pin) => {
                 let dot = directory.dot(self.job, position);
                 directory.pins(pin.cache).iter().all(|live| live.dot != dot)
             }
-            // *Notes* add signatures to paths. They are not repeated, so live ones keep the log.
+            // Notes are not repeated, so live ones keep the log.
             Record::Notes(mut notes) => {
                 !directory.retain_live_notes(self.job, position, &mut notes)
             }
@@ -252,8 +252,8 @@ impl<L: LogStore> JobLogDropCheck<'_, L> {
         Some(directory.live_cache(cache).is_some() && directory.was_ever_writer(job, name))
     }
 
-    /// A path record may go if it is superseded or removed (not `is_published`), or if the heir's own record has the
-    /// same contents, times that are no earlier, and still credits the job if that was among the first to push it.
+    /// A path record may go if it is superseded or removed, or if the heir's own record has the same contents, times
+    /// that are no earlier, and still credits the job if that was among the first to push it.
     fn may_drop_path(
         &mut self,
         position: RecordPosition,
@@ -275,7 +275,7 @@ impl<L: LogStore> JobLogDropCheck<'_, L> {
         if !directory.is_published(&row, name) {
             return Ok(true);
         }
-        // A `tag` identifies a NAR. If the path has a second one, a repeat could change which of them is served.
+        // If the path has a second NAR, a repeat could change which of them is served.
         let mut rows = directory.path_rows(cache, hash);
         if rows.any(|other| other.tag != row.tag && directory.is_published(other, name)) {
             return Ok(false);
@@ -297,7 +297,7 @@ impl<L: LogStore> JobLogDropCheck<'_, L> {
             self.repeats.paths.insert((path.cache, hash));
             return Ok(false);
         };
-        // The bucket keeps data per record, so a *durable* record (its data is there) stays until its repeat is too.
+        // The bucket keeps data per record, so a durable record stays until its repeat is durable too.
         Ok(directory.is_durable(copy) || !directory.is_durable(directory.dot(self.job, position)))
     }
 
@@ -310,7 +310,7 @@ impl<L: LogStore> JobLogDropCheck<'_, L> {
         if !directory.is_live_attachment(self.job, position, &attachment) {
             return Ok(true);
         }
-        // An author has one attachment (build log or realisation) for each key, so a different one cannot be repeated.
+        // An author has one attachment for each key, so a different one cannot be repeated.
         if let Some(own) = directory.attachment_by(self.heir, &attachment) {
             return Ok(directory.record(self.log, own)? == Some(Record::Attachment(attachment)));
         }
@@ -319,7 +319,7 @@ impl<L: LogStore> JobLogDropCheck<'_, L> {
         Ok(false)
     }
 
-    /// A *touch* reports reads, which delay the expiry of paths. Only the latest read of each path is repeated.
+    /// Only the latest read of each path is repeated.
     fn may_drop_touch(&mut self, mut touch: TouchRecord) -> bool {
         self.directory.retain_touches_to_copy(self.heir, &mut touch);
         if touch.paths.is_empty() {
@@ -330,7 +330,7 @@ impl<L: LogStore> JobLogDropCheck<'_, L> {
         false
     }
 
-    /// A *tombstone* says when and why a path was removed. The heir needs one as recent, with the same reason.
+    /// The heir needs a tombstone that is as recent, with the same reason.
     fn may_drop_tombstones(&mut self, mut tombstones: TombstoneRecord) -> bool {
         let TombstoneRecord {
             cache, reason, at, ..
@@ -349,7 +349,7 @@ impl<L: LogStore> JobLogDropCheck<'_, L> {
     }
 
     /// A removal of another log's records must be repeated, or they would come back when the job's log is dropped. That
-    /// is needless if the heir has removed them for a reason as strong, or a revocation or fork has made them *void*.
+    /// is needless if the heir has removed them for a reason as strong, or if they are void.
     fn may_drop_removals(
         &mut self,
         dots: Vec<RecordId>,

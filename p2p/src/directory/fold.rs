@@ -1,13 +1,9 @@
-//! *Folding* applies the members' logs to the directory, the in-memory indexes of the cluster's state. A log is a chain
-//! of numbered *segments* (batches of records), and a *checkpoint* is a run of segments that replaces all earlier ones.
-//! A checkpoint is *pending* while it is complete, but cannot take effect until other logs have caught up.
+//! Applies the members' logs to the directory.
 //!
 //! Each log's contribution depends only on that log, and the directory only on the contributions. A log can thus be
 //! removed and refolded at any time, which is how checkpoints, forks and revocation work.
 //!
-//! A *void* segment does not count: a *fork* (two conflicting segments) voids a whole log, and a revocation voids it
-//! past a segment, the *cut*. A *sealed* record is encrypted for a private cache. A *carrier* is a log that contains a
-//! signed statement, and a *dot* is a record's id. A `u32` named `author`, `by` or `number` is a node's short id.
+//! A `u32` named `author`, `by` or `number` is a node's interned id.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -29,7 +25,7 @@ use crate::record::{KeyGrant, NarTag, PathRecord, RawRecord, Record, RemovalReas
 use crate::segment::{ForkProof, Segment};
 use crate::signed::Signed;
 
-mod forget; // Drops the logs of ended CI jobs, which are then *forgotten*.
+mod forget; // Drops the logs of ended CI jobs.
 mod pending; // Applies checkpoints that have waited for other logs, and ends each change with `finish_fold`.
 
 impl Directory {
@@ -307,8 +303,7 @@ impl Directory {
         opened
     }
 
-    /// Folds a record other than a removal. `None` if it is invalid or over a limit. `Presence` is a heartbeat, `Notes`
-    /// add signatures to paths, `Touch` reports reads, `Tombstones` date removals, and a `Pin` prevents expiry.
+    /// Folds a record other than a removal. `None` if it is invalid or over a limit.
     fn fold(
         &mut self,
         author: u32,
@@ -321,7 +316,6 @@ impl Directory {
             Record::PathPart(part) => self.derived(author)?.parts.add(position, &part)?,
             Record::Have(tags) => self.fold_holders(author, seal, tags, true),
             Record::Release(tags) => self.fold_holders(author, seal, tags, false),
-            // A member promises to keep a copy of these paths, until it withdraws the promise.
             Record::Promise(promises) => self.fold_promises(author, &promises, true)?,
             Record::Withdraw(promises) => self.fold_promises(author, &promises, false)?,
             Record::Contact(contact) => {
@@ -388,7 +382,7 @@ impl Directory {
         Some(())
     }
 
-    /// Indexes a *grant*: a cache's key, encrypted for one member. The highest `epoch` (key generation) wins.
+    /// Indexes a grant. The highest epoch wins.
     fn fold_grant(
         &mut self,
         author: u32,
@@ -461,7 +455,7 @@ impl Directory {
         self.paths.with_prefix(path, |row| (row.cache, row.hash))
     }
 
-    /// Removes a path's entry from `by_nar`, the index from NARs to paths, unless another path row shares the entry.
+    /// Removes a path's entry from `by_nar`, unless another path row shares the entry.
     fn unlink_nar(&mut self, removed: &PathRow) {
         let link = removed.nar_row();
         if self.rows_linked_by(link).next().is_none() {
@@ -575,7 +569,7 @@ impl Directory {
         Some(())
     }
 
-    /// Records when `author` left the cluster, or that it has not. `staying` is the set of nodes that have not left.
+    /// Records when `author` left the cluster, or that it has not.
     fn set_left(&mut self, author: u32, left: Option<UnixTime>) -> Option<()> {
         let node = self.nodes.name(author);
         match left {

@@ -1,6 +1,5 @@
-//! Remembers the ended CI jobs whose logs were dropped, so that those are never accepted again. Each job is a member
-//! with its own log of changes, and the *directory* is the state derived from all logs. An administrator publishes
-//! signed lists of ended jobs in its log. A *carrier* is a log that contains a list, named by its author's `u32` id.
+//! Remembers the ended CI jobs whose logs were dropped, so that those are never accepted again. An administrator
+//! publishes signed lists of them in its log.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +12,7 @@ use crate::signed::Signed;
 /// The CI jobs whose logs were dropped. The set only grows, by 100 bytes for each job.
 #[derive(Default)]
 pub(super) struct ForgottenJobs {
-    /// The lists, in the order in which they were applied to the directory.
+    /// The lists, in the order in which they were folded.
     lists: Vec<EndedJobsList>,
     /// Each node with the index of its list.
     nodes: SortedSet<(NodeId, u32)>,

@@ -1,4 +1,4 @@
-//! A compact index from each NAR to its *holders*, the members that store it.
+//! A compact index from each NAR to its holders.
 //!
 //! Holder sets repeat, since the nodes of an office store mostly the same NARs, so sets are
 //! interned. Even a unique set of ten holders costs only about 50 bytes.
@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use crate::directory::sorted_set::SortedSet;
 use crate::record::NarTag;
 
-/// Maps each NAR, by a short prefix of its hash (its *tag*), to the numbers of the nodes that store it.
+/// Maps each NAR's tag to the numbers of the nodes that store it.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct HolderIndex {
     rows: SortedSet<HolderRow>,

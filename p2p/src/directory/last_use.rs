@@ -1,6 +1,4 @@
-//! Tells when each path was last used, so that unused ones can expire. A *touch* is a log record with the paths that
-//! its author read in one hour, each as a *tag*: 8 bytes of its hash. A *dot* is a record's id, and a *removal* is a
-//! record that cancels another, such as a path or a pin. `u32` authors and `u16` caches are short local numbers.
+//! Tells from the touch records when each path was last used, so that unused ones can expire.
 //!
 //! The latest touch by any author counts. Touches are not verified, so a member can keep any path
 //! that it may read from expiring, but cannot make a path expire early.
@@ -70,7 +68,7 @@ impl Directory {
         UnixTime(last.map_or(0, |hour| (u64::from(hour) + 1) * HOUR))
     }
 
-    /// Whether a *pin* (a name that keeps a path from expiring) was withdrawn, so that it must not be announced again.
+    /// Whether a pin was withdrawn, so that it must not be announced again.
     pub fn was_unpinned(&self, cache: CacheId, name: &str, path: &StorePathHash) -> bool {
         let Some(config) = self.cache(cache) else {
             return false;
@@ -82,7 +80,7 @@ impl Directory {
     }
 
     /// Indexes a touch, keeping the latest hour per path and author; `None` means that it is ignored. A new path counts
-    /// against its author's quota. Encrypted records have a separate quota, as not every node can read and count them.
+    /// against its author's quota. Sealed records have a separate quota, as not every node can read and count them.
     pub(super) fn fold_touch(
         &mut self,
         author: u32,
@@ -113,7 +111,7 @@ impl Directory {
         Some(())
     }
 
-    /// Whether a touch is too old to retain any path, as of the latest time in its author's log (`hlc`, milliseconds).
+    /// Whether a touch is too old to retain any path, as of the latest time in its author's log.
     fn is_too_old(&self, author: u32, touch: &TouchRecord) -> bool {
         let period = self.cache(touch.cache).and_then(|config| config.retention);
         let now = self.authors.get(&author).map(|author| author.hlc / 1000);
@@ -125,7 +123,7 @@ impl Directory {
         read_at.saturating_add(kept_for) < now
     }
 
-    /// The paths of `touch` that a compaction of its author's log must keep: those for which it is the latest touch.
+    /// The paths of `touch` that a checkpoint must keep: those for which it is its author's latest touch.
     pub(super) fn live_touches(&self, author: u32, touch: &TouchRecord) -> Vec<PathTag> {
         let Some(cache) = self.cache_numbers.number(&touch.cache) else {
             return Vec::new();
@@ -174,7 +172,7 @@ impl Directory {
             })
     }
 
-    /// The removals, authorised or not, of the record at `location`: its author and its position in that author's log.
+    /// The removals, authorised or not, of the record at `location`.
     pub(super) fn all_removals(
         &self,
         location: (u32, RecordPosition),
@@ -187,5 +185,5 @@ impl Directory {
 /// Maximum touched paths per author. Every node ignores the same excess.
 const TOUCHED_MAX: u32 = 1 << 20;
 const HOUR: u64 = 60 * 60;
-/// Compaction keeps touches for twice the retention period plus these seconds, for clock skew and slow propagation.
+/// A checkpoint keeps touches for twice the retention period plus these seconds, for clock skew and slow propagation.
 const TOUCH_MARGIN: u64 = 7 * 24 * HOUR;

@@ -1,10 +1,8 @@
-//! Finds the *live* records of a node's own log: those that still affect the *directory*, the cluster state that is
-//! derived from all members' logs. A *checkpoint* compacts the log by *restating* (copying) only these. A record that
-//! is a list is shortened to its live items, unless it is *sealed* (encrypted for a private cache).
+//! Finds the live records of a node's own log, which its next checkpoint restates. A record that is a list is shortened
+//! to its live items, unless it is sealed.
 //!
 //! `Have` and `Release` records add to and remove from the NARs that the node stores. `Promise` and `Withdraw` do the
-//! same for the paths that it promises to keep. All four list *tags*, which are short hashes. A log is stored in
-//! numbered (`seq`) batches of records, called *segments*, and a *dot* is a record's id.
+//! same for the paths that it promises to keep. All four list tags.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -150,7 +148,6 @@ impl Directory {
                 })
             }
             Record::Rights(signed) => self.rights(signed.value().node) == Some(signed),
-            // A grant gives a node a cache's key. A *forgotten* node is an ended CI job whose log has been dropped.
             Record::Grant(signed) if self.is_forgotten(signed.value().node) => false,
             Record::Grant(signed) => {
                 // Keep only the newest grant. One for an unknown cache cannot be verified, and stays.
@@ -158,7 +155,6 @@ impl Directory {
                 let verified = self.grants(grant.cache, grant.node, grant.right);
                 verified.first().is_none_or(|newest| *newest == signed)
             }
-            // A pin keeps a path from expiring, a touch reports reads, and a presence is a heartbeat.
             Record::Pin(pin) => !is_removed(position, pin.cache),
             Record::Touch(touch) => !self.live_touches(author, touch).is_empty(),
             Record::Attachment(attachment) => self.is_live_attachment(author, position, attachment),
@@ -211,7 +207,7 @@ impl LiveRecordScan<'_> {
                 dots.len()
             }
             Record::Durable(dots) => {
-                // This says that the data of these records is in the S3 bucket, which matters only while they exist.
+                // Durability matters only while the records exist.
                 for dot in std::mem::take(dots) {
                     if self.is_in_its_log(&dot)? {
                         dots.push(dot);
@@ -286,9 +282,9 @@ impl LiveRecordScan<'_> {
 
     /// The `dots` whose removal must be restated: their records have not arrived yet, or are still in their logs.
     ///
-    /// The other records are gone, with the whole log of an ended CI job or by their author's checkpoint (`base`). A
-    /// member that has not seen this yet would revive them, so the new checkpoint gets a dependency on what drops them.
-    /// An author that has *forked* (signed two conflicting logs) has no valid records to remove.
+    /// The other records are gone, with the whole log of an ended CI job or by their author's checkpoint. A member that
+    /// has not seen this yet would revive them, so the new checkpoint gets a dependency on what drops them. An author
+    /// that has forked has no valid records to remove.
     fn needed_removals(&mut self, dots: &[RecordId]) -> Result<Vec<RecordId>, LogError> {
         let directory = self.directory;
         let mut needed = Vec::new();

@@ -1,5 +1,5 @@
-//! Indexes the parts of a store path's description that is too long for one record of a member's log. The *parts* come
-//! first in the log. The *head*, a path record without signatures and references, follows them and identifies the path.
+//! Indexes the parts of paths that are too long for one record. The parts come first in the log, and their head
+//! follows. See [`PathRecord::into_records`].
 
 use std::collections::BTreeMap;
 
@@ -50,7 +50,7 @@ impl PathPartIndex {
         of_cache.map(|(head, _)| *head)
     }
 
-    /// Whether log compaction must keep a part: its head is still to be written, or is neither superseded nor removed.
+    /// Whether a checkpoint must keep a part: its head is still to be written, or is neither superseded nor removed.
     pub(super) fn is_live(
         &self,
         part: RecordPosition,

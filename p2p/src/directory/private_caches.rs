@@ -1,7 +1,4 @@
-//! Queries about private caches in the *directory*, the cluster state that is derived from the members' logs.
-//!
-//! The records of a private cache are *sealed* (encrypted), so a node without the key knows only the cache's id. A
-//! *grant* gives one member a key, an *epoch* numbers a cache's keys, and *scopes* are a member's rights by cache name.
+//! Queries about private caches. Their records are sealed, so a node without the key knows only the cache's id.
 
 use std::collections::BTreeSet;
 
@@ -32,7 +29,7 @@ impl Directory {
             .collect()
     }
 
-    /// Whether the logs still show that a writer has pushed the path to the cache, or removed it (left a tombstone).
+    /// Whether the logs still show that a writer has pushed the path to the cache, or left a tombstone for it.
     pub fn has_ever_had(&self, cache: CacheId, hash: StorePathHash) -> bool {
         let Some(number) = self.cache_numbers.number(&cache) else {
             return false;
@@ -124,7 +121,7 @@ impl Directory {
         Some(grant.value().epoch)
     }
 
-    /// Signed *rights* name the administrators. Older programs publish none, so while none are known, anyone may be.
+    /// Signed rights name the administrators. Older programs publish none, so while none are known, anyone may be.
     fn may_be_admin(&self, node: NodeId) -> bool {
         match self.rights(node) {
             Some(rights) => rights.value().admin,

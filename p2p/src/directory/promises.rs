@@ -1,8 +1,4 @@
-//! Queries about *promises* and heartbeats in the *directory*, the cluster state that is derived from members' logs.
-//!
-//! A promise binds a member to keep a copy of a path until it has *handed it over* to a successor. A path *version* is
-//! a store path with one particular NAR. A record is *published* if a writer of the cache wrote it and none has removed
-//! it. A *dot* is a record's id, a *frontier* is a position in a log, and to *fold* a record is to apply it.
+//! Indexes and looks up promises and heartbeats.
 
 use std::collections::BTreeMap;
 
@@ -92,8 +88,8 @@ impl Directory {
             let end = ends.entry(dot.node).or_insert(0);
             *end = dot.seq.max(*end);
         }
-        // A *tombstone* (the trace of a removal) may mark a version as faulty. A successor that has not seen it would
-        // replace its own version with the faulty one, so the whole known log of the tombstone's author is required.
+        // A tombstone may mark a version as faulty. A successor that has not seen it would replace its own version with
+        // the faulty one, so the whole known log of the tombstone's author is required.
         let tombstones = |hash: &StorePathHash| self.valid_tombstones(cache, *hash);
         for tombstone in hashes.iter().flat_map(tombstones) {
             let node = self.nodes.name(tombstone.by);
@@ -140,7 +136,7 @@ impl Directory {
         None
     }
 
-    /// The paths that `node` has published after the segment (batch of records) `seq` of its log. Scans the cache.
+    /// The paths that `node` has published after segment `seq` of its log. Scans the cache.
     pub fn published_since(
         &self,
         cache: CacheId,

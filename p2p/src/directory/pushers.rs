@@ -13,7 +13,7 @@ use crate::log::{LogError, LogStore};
 use crate::record::{PathRecord, Record};
 
 impl Directory {
-    /// The members that first pushed one version (one particular NAR) of a path.
+    /// The members that first pushed one version of a path.
     pub fn pushers<L: LogStore>(
         &self,
         log: &L,
@@ -64,8 +64,8 @@ impl Directory {
         Ok(())
     }
 
-    /// The path's valid records, with their authors, who must have had write access. `live_dots` gives the ids of those
-    /// not removed. A *stale* one is void all the same: it only repeats a removed push, or its path is quarantined.
+    /// The path's valid records, with their authors, who must have had write access. Stale records are left out
+    /// although no removal names them: they only repeat a removed push, or their path is quarantined.
     fn authored_records<L: LogStore>(
         &self,
         log: &L,

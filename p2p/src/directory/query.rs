@@ -1,8 +1,4 @@
-//! Looks up caches, paths, holders, pins and grants in the *directory*, the indexes over the members' signed logs.
-//!
-//! A log consists of *segments*, numbered (`seq`) batches of records. A *dot* is a record's id, and a *row* is its
-//! index entry, in which nodes (`u32`) and caches (`u16`) are numbered. A path has at most one row per author.
-//! A record is *published*, or *live*, if a writer of the cache wrote it and no later record has validly removed it.
+//! Looks up caches, paths, holders, pins and grants. A path has at most one row per author.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,10 +21,10 @@ impl Directory {
         Some(&config.genesis.name)
     }
 
-    /// All *live* caches, sorted by name: those neither destroyed by their owner nor *ended* (revoked) by an admin.
+    /// All live caches, sorted by name: those neither destroyed by their owner nor revoked by an administrator.
     pub fn caches(&self) -> Vec<CacheView<'_>> {
         let mut views = BTreeMap::new();
-        // Several caches may be created (`genesis`) with the same name. The lowest id keeps it; others get a suffix.
+        // Several caches may be created with the same name. The lowest id keeps it; others get a suffix.
         for &id in self.caches.subjects() {
             let Some((_, config)) = self.live_cache(id) else {
                 continue;
@@ -48,7 +44,7 @@ impl Directory {
     }
 
     /// Looks up a path by hash part. Its record must be by a writer of the cache, not removed, and signed with a key of
-    /// the cache, either in itself or in a later *note* record. The lowest dot wins, so all nodes agree.
+    /// the cache, either in itself or in a later note. The lowest dot wins, so all nodes agree.
     pub fn path<L: LogStore>(
         &self,
         log: &L,
@@ -62,7 +58,7 @@ impl Directory {
         self.first_trusted_record(log, config, rows, |_| true)
     }
 
-    /// Looks up one version (one particular NAR) of a path, with the same checks as [`Directory::path`].
+    /// Looks up one version of a path, with the same checks as [`Directory::path`].
     pub fn version<L: LogStore>(
         &self,
         log: &L,
@@ -153,7 +149,7 @@ impl Directory {
         nodes.filter(|node| self.is_current(*node)).collect()
     }
 
-    /// The NARs that `node` announced openly, not *sealed* (encrypted for a private cache), ascending. Scans all NARs.
+    /// The NARs that `node` announced in unsealed records, ascending. Scans all NARs.
     pub fn stored_by(&self, node: NodeId) -> Vec<NarTag> {
         let number = self.nodes.number(&node);
         number.map_or(Vec::new(), |number| self.holders.stored_by(number))
@@ -178,7 +174,7 @@ impl Directory {
         live.map(|row| self.dot(row.author, row.position)).collect()
     }
 
-    /// Whether a *keeper*, a member that may write the S3 bucket, declared the record's data to be in it.
+    /// Whether a keeper declared the record's data to be in the bucket.
     pub fn is_durable(&self, dot: RecordId) -> bool {
         let location = self.locate(&dot);
         location.is_some_and(|(author, position)| self.is_durable_at(author, position))
@@ -247,7 +243,7 @@ impl Directory {
         Some(u64::from(row.position.seq))
     }
 
-    /// The valid *pins* of a cache, names that keep a path from expiring, sorted by dot.
+    /// The valid pins of a cache, sorted by dot.
     pub fn pins(&self, cache: CacheId) -> Vec<PinView<'_>> {
         self.valid_pins(cache, self.pin_keys(cache, "").map(|(_, key)| key))
     }
@@ -292,8 +288,7 @@ impl Directory {
         views
     }
 
-    /// The grants to `node` that the cache's owner signed, highest epoch first. A *grant* is the key for a right to a
-    /// cache, encrypted for one member. A newer key has a higher *epoch*.
+    /// The grants to `node` that the cache's owner signed, highest epoch first.
     pub fn grants(
         &self,
         cache: CacheId,
@@ -304,8 +299,7 @@ impl Directory {
         found.map(|(grant, _)| grant).collect()
     }
 
-    /// The *escrows* of a cache: grants of its owner key to the cluster key, which all administrators have, so that
-    /// they can recover it. Each comes with the last epoch of the read key that it makes readable, highest first.
+    /// The escrows of a cache, each with the last epoch of the read key that it makes readable, highest first.
     pub fn escrows(&self, cache: CacheId) -> Vec<(RecordId, u32)> {
         let found = self.signed_grants((cache, self.genesis.cluster_key, CacheRight::Own));
         let escrows = found.map(|(grant, dot)| (*dot, grant.value().epoch));
@@ -356,7 +350,6 @@ impl Directory {
         log: &L,
         dot: RecordId,
     ) -> Result<RecordLiveness, LogError> {
-        // Revoking a member can *cut* its log: the segments after `last` never count.
         if self.cut(dot.node).is_some_and(|last| last < dot.seq) {
             return Ok(RecordLiveness::Dead);
         }
@@ -364,11 +357,11 @@ impl Directory {
         else {
             return Ok(RecordLiveness::Unknown);
         };
-        // The record has not been applied here yet, or its author has signed two conflicting versions of its log.
+        // The record has not been folded here yet, or its author has forked.
         if dot.seq > known.head.seq || self.has_forked(dot.node) {
             return Ok(RecordLiveness::Unknown);
         }
-        // A record that no segment contains any more was dropped by log compaction.
+        // A record that no segment contains any more was dropped by a checkpoint.
         let Some(seq) = known.segment_of(position) else {
             return Ok(RecordLiveness::Dead);
         };
@@ -377,7 +370,7 @@ impl Directory {
             return Ok(RecordLiveness::Unknown);
         };
         let Some(raw) = segment.record(&dot) else {
-            // A checkpoint (log compaction) replaced the segment and dropped the record.
+            // A checkpoint replaced the segment and dropped the record.
             return Ok(RecordLiveness::Dead);
         };
         // An unreadable record may still be live.
@@ -417,7 +410,7 @@ impl Directory {
     }
 
     /// The record at `dot`, removed or not, if it is still in its author's log. A path too long for one record is
-    /// reassembled from its *parts*, which are indexed only until its author replaces that record with a newer one.
+    /// reassembled from its parts, which are indexed only until its author replaces that record with a newer one.
     pub fn record<L: LogStore>(&self, log: &L, dot: RecordId) -> Result<Option<Record>, LogError> {
         match self.open_dot(&dot, log)?.and_then(|opened| opened.record) {
             Some(Record::Path(path)) => Ok(self.with_parts(log, dot, path)?.map(Record::Path)),
@@ -434,7 +427,7 @@ impl Directory {
     }
 
     /// Among `rows`, the record with the lowest dot that passes `accepts` and the checks of [`Directory::path`]. It
-    /// skips *stale* records: no removal names them, but they only repeat a removed push, or their path is quarantined.
+    /// skips stale records, which only repeat a removed push, or whose path is quarantined.
     pub(super) fn first_trusted_record<L: LogStore>(
         &self,
         log: &L,

@@ -1,5 +1,4 @@
-//! The reasons why a *segment*, a numbered batch of records in one member's log, is not *folded* (applied to the
-//! cluster's state). The *author* is the member that writes that log.
+//! The reasons why a segment is not folded.
 
 use thiserror::Error;
 
@@ -22,7 +21,7 @@ pub enum SegmentRejection {
     /// The segment depends on a part of another log that is not received or folded yet.
     #[error("waiting for segment {} of {}", .0.seq, .0.node)]
     Waiting(LogPosition),
-    /// The author *forked* its log by signing two conflicting segments, and is excluded once this proof is folded.
+    /// The author signed two conflicting segments, and is excluded once this proof is folded.
     #[error("author wrote two logs")]
     Fork(Box<ForkProof>),
     /// The author forked its log earlier.

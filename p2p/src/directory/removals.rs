@@ -1,20 +1,16 @@
 //! Decides whether a path is still in its cache. A removal must not be undone by a member that missed it.
 //!
-//! Each member appends *records* of its pushes and removals to its own replicated *log*, in batches called *segments*.
-//! A *dot* is a record's id, and a *row* is its index entry. A record is *live* until a removal names it, and is also
-//! *published* if a writer of the cache wrote it. A *version* is a path with one particular NAR, named by a `NarTag`.
-//!
 //! A removal on request is two records. The [`PathRemovalRecord`](crate::record::PathRemovalRecord) names the path's
-//! records, so a concurrent push survives it, and a checkpoint (log compaction) drops it with them. The *tombstone*
-//! names the path and a time, and stays for [`Directory::TOMBSTONE_LIFETIME`].
+//! records, so a concurrent push survives it, and a checkpoint drops it with them. The tombstone names the path and a
+//! time, and stays for [`Directory::TOMBSTONE_LIFETIME`].
 //!
 //! A tombstone does not affect the record of a new push. It ends whatever only repeats a push from before its time: a
 //! stored path of a member that comes back, a peer's reply, or a *renewal*, which is a record that is written again
 //! without a push and lists the original ones in `renews`. A record's `origin` is `Push` for a new push, `Repeat` for a
-//! renewal, and `Unstated` if an *older program* (an earlier release of the node) wrote it.
+//! renewal, and `Unstated` if an older program wrote it.
 //!
-//! A *quarantine* is the removal of a faulty path. It also ends the pushes that it does not name. Only a record whose
-//! author had seen the quarantine *lifts* it. Reasons rise in severity: `Expired`, `Removed`, `Quarantine`.
+//! A quarantine also ends the pushes that it does not name. Only a record whose author had seen the quarantine lifts
+//! it. Reasons rise in severity: `Expired`, `Removed`, `Quarantine`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -269,8 +265,8 @@ impl Directory {
         Ok(pushes.into_iter().collect())
     }
 
-    /// Builds a record that republishes a live path with the signatures that *note* records have added, for members
-    /// that cannot read notes. `None` if the path is not live.
+    /// Builds a record that republishes a live path with the signatures that notes have added, for members that cannot
+    /// read notes. `None` if the path is not live.
     pub fn renewal_record<L: LogStore>(
         &self,
         log: &L,
@@ -340,7 +336,7 @@ impl Directory {
             for removal in self.removals_of(row.author, row.position, &config.genesis.name) {
                 let remover = self.nodes.name(removal.by);
                 // A removal may lack its tombstone if the path has none at all, or if the remover runs an older
-                // program, which shows in its having no heartbeat (`presence`). `hlc` is its log's latest time, in ms.
+                // program, which shows in its having no heartbeat. `hlc` is in milliseconds.
                 if self.presence(remover).is_none() || self.tombstone(cache, hash).is_none() {
                     at = at.max(Some(UnixTime(self.hlc(remover) / 1000)));
                 }

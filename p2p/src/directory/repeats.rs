@@ -1,5 +1,4 @@
-//! Each CI job is a short-lived member with its own log of records. Before such logs are dropped, an administrator
-//! copies (*repeats*) into its own log the records that still have an effect. This type lists what is left to copy.
+//! The records that an administrator must repeat in its own log before the logs of ended CI jobs are dropped.
 
 use std::collections::BTreeSet;
 

@@ -1,10 +1,6 @@
-//! Queries that scan all paths of a cache. Each member (*author*) announces paths by records in its own log. The
-//! *directory* indexes these in memory, with a *row* for each, so that few records have to be read from the logs.
+//! Queries that scan all paths of a cache. They use the indexes, so that few records have to be read from the logs.
 //!
-//! A record is *published* if it is not removed and its author ever had the right to write the cache. Rights go by the
-//! cache's original name (`genesis.name`). A *dot* is a record's id. The indexes identify caches and authors by small
-//! numbers, here `number` and `by`. An author's `derived` state has the indexes and totals of its own records. A
-//! *superseded* record has lost its row to a newer one. A cache is *live* while it exists.
+//! A record counts if its author ever had the right to write the cache. Rights go by the cache's original name.
 
 use std::collections::BTreeSet;
 
@@ -34,8 +30,8 @@ impl Directory {
             {
                 continue;
             }
-            // A path too long for one record is logged as parts and a *head* record. The head lists no references, so
-            // `referrers` cannot find it, and every head is a candidate.
+            // The head of a split path lists no references, so `referrers` cannot find it, and every head is a
+            // candidate.
             let candidates = author
                 .derived
                 .referrers

@@ -1,6 +1,4 @@
-//! Indexes and applies *notes*: log records that add signatures to paths which were published earlier, so that a cache
-//! can change its key without republishing them. A note also names *ended* (retired) keys, whose signatures are no
-//! longer served. A *row* is an index entry that locates a record, and a *dot* is a record's id.
+//! Indexes and applies signature notes, with which a cache changes its key without republishing its paths.
 
 use attic_store::{Signature, StorePathHash};
 
@@ -24,7 +22,7 @@ impl Directory {
             return Ok(());
         };
         let hash = *path.info.path.hash();
-        // Only the notes of the cache's writers count. `author` is a node's short number.
+        // Only the notes of the cache's writers count.
         let counts =
             |author: u32| self.was_ever_writer(self.nodes.name(author), &config.genesis.name);
         let fingerprint = path.info.fingerprint(&config.store_dir);
@@ -59,7 +57,7 @@ impl Directory {
         Ok(())
     }
 
-    /// Whether a note or a tombstone (the trace of a removal) may make a path differ from what its record says.
+    /// Whether a note or a tombstone may make a path differ from what its record says.
     pub fn has_note_or_tombstone(&self, cache: CacheId, hash: StorePathHash) -> bool {
         let number = self.cache_numbers.number(&cache);
         number.is_some_and(|number| self.note_rows(number, hash).next().is_some())
@@ -102,7 +100,7 @@ impl Directory {
         Some(())
     }
 
-    /// Drops the superseded notes and those of removed paths, for log compaction. Returns whether anything is left.
+    /// Drops the superseded notes and those of removed paths, for a checkpoint. Returns whether anything is left.
     pub(super) fn retain_live_notes(
         &self,
         author: u32,

@@ -1,5 +1,5 @@
-//! Collections of signed *statements*, such as certificates and revocations. Members publish them in their logs, and
-//! each log that contains one is a *carrier* of it. When a log is compacted or discarded, it is removed as a carrier.
+//! Collections of signed statements, such as certificates and revocations. Members publish them in their logs, and each
+//! log that contains one is a *carrier* of it. When a log is compacted or discarded, it is removed as a carrier.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,10 +1,6 @@
 //! Decides at query time whose log records count, from the certificates, rights and revocations in the members' logs.
 //!
-//! A *certificate* makes a node a member, with *scopes*: the caches that it may read and write. *Rights*, signed by the
-//! cluster key, replace those later. A *keeper* is a member that may write the bucket. A log *carries* the signed
-//! statements that it contains, and the `u32` in `carriers` is its author's number. The *cluster key* is the root of
-//! trust, which administrators have. A certificate's *issuer* is that key, or a member or invitation that it delegated.
-//! Each cache has an *owner key*, which signs its configuration, and *signing keys*, which sign its paths.
+//! Each cache has an owner key, which signs its configuration, and signing keys, which sign its paths.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -41,7 +37,7 @@ impl Directory {
         nodes.filter_map(|node| self.member(*node))
     }
 
-    /// The [current](Self::is_current) members, ascending. `staying` lists the nodes that have not left.
+    /// The [current](Self::is_current) members, ascending.
     pub fn current_members(&self) -> impl Iterator<Item = &Certificate> {
         let nodes = self.staying.iter().filter(|node| !self.is_revoked(**node));
         nodes.filter_map(|node| self.member(*node))
@@ -125,7 +121,7 @@ impl Directory {
         !self.is_revoked(node) && self.left_at(node).is_none()
     }
 
-    /// Whether `node` is a CI job, according to its last heartbeat record (its `presence`).
+    /// Whether `node` is a CI job, according to its last heartbeat.
     pub fn is_temporary(&self, node: NodeId) -> bool {
         self.presence(node)
             .is_some_and(|presence| presence.is_temporary)
@@ -220,14 +216,14 @@ impl Directory {
     }
 
     /// The keys of which one must have signed a path before the cache takes it. An older release leaves them out when
-    /// it changes the cache, so all configurations are searched for the latest change of them (the highest `rank`).
+    /// it changes the cache, so all configurations are searched for the latest change of them.
     pub fn required_keys(&self, cache: CacheId) -> Option<&RequiredSigners> {
         self.configs(cache)
             .filter_map(|carried| carried.value.value().required.as_ref())
             .max_by_key(|required| required.rank())
     }
 
-    /// Whether a cache belongs to a tenant (a user outside the team). It is searched for like the required keys.
+    /// Whether a cache belongs to a tenant. It is searched for like the required keys.
     pub fn tenant_mark(&self, cache: CacheId) -> Option<TenantOwnershipFlag> {
         self.configs(cache)
             .filter_map(|carried| carried.value.value().tenant)
@@ -281,7 +277,7 @@ impl Directory {
 }
 
 /// Whether merging `other` would change `newest`, or the two tie on their version, which a new version must settle. A
-/// tie is ignored if one is from an older release, which writes no `history` (when each key was valid) to merge by.
+/// tie is ignored if one is from an older release, which writes no key history to merge by.
 pub(super) fn is_unmerged(other: &CacheConfig, newest: &CacheConfig) -> bool {
     let mut merged = newest.clone();
     merged.merge(other);

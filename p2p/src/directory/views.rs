@@ -1,5 +1,4 @@
-//! The result types of queries to the *directory*, the state of caches and paths that each node derives from the
-//! records in the members' logs. A *dot* is a record's id, and a record is *live* until it is removed or replaced.
+//! The result types of queries to the directory.
 
 use attic_store::{CacheName, StorePathHash};
 
@@ -56,7 +55,7 @@ pub struct CacheView<'a> {
     pub config: &'a CacheConfig,
 }
 
-/// A pin (a name that protects a path from expiry) that a writer of the cache has set, and none has removed.
+/// A pin that a writer of the cache has set, and none has removed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PinView<'a> {
     /// The pin's record, needed to remove it.

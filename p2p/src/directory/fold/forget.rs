@@ -1,11 +1,9 @@
-//! Drops the logs of the ended CI jobs that a [`Record::Forget`] names. Those jobs are then *forgotten*. Each job is a
-//! member with its own log, made of *segments* (batches of records). An administrator first copies its live records.
+//! Drops the logs of the ended CI jobs that a [`Record::Forget`] names.
 //!
-//! Segments are *folded* (applied) in order into the `Directory`, the cluster's state, whose tables name each log's
-//! *author* by a `u32` number. A *removal* is a record that cancels an earlier one, and waits for that record's log.
-//! If the log was dropped, it never arrives, and the `Forget` record that says so may be queued behind the removal.
-//! `Forget` therefore works in two steps. As soon as a node sees the record, the named jobs are *announced*, and
-//! nothing waits for their logs. The logs are dropped only when the record is folded, which is after the copies.
+//! A removal waits for the log of the record that it cancels. If that log was dropped, it never arrives, and the
+//! `Forget` record that says so may be queued behind the removal. `Forget` therefore works in two steps. As soon as a
+//! node sees the record, the named jobs are marked as `announced`, and nothing waits for their logs. The logs are
+//! dropped only when the record is folded, which is after the administrator's copies of their live records.
 
 use std::collections::BTreeSet;
 use std::mem::take;
@@ -30,8 +28,8 @@ impl Directory {
         self.forgotten.nodes()
     }
 
-    /// Decides whether to admit older releases, which cannot drop logs. As *keepers* (members that write the S3 bucket)
-    /// they would restore dropped logs from there.
+    /// Decides whether to admit older releases, which cannot drop logs. As keepers they would restore dropped logs from
+    /// the bucket.
     pub fn legacy_node_policy(&self) -> LegacyNodePolicy {
         let names_dropped_log = |author: &AuthorLog| {
             let mut dependencies = author.derived.dependencies.iter();
@@ -99,7 +97,6 @@ impl Directory {
     }
 
     /// Returns the segments with the `Forget` records for `node` and for later jobs, for a peer that has missed them.
-    /// `lists_from` yields these records, and `carriers` maps the author of each log that contains one to its position.
     pub(crate) fn segments_that_forget(&self, node: NodeId) -> impl Iterator<Item = LogPosition> {
         let segments = self.forgotten.lists_from(node).iter().filter_map(|list| {
             let (author, position) = list.carriers.first_key_value()?;
@@ -112,10 +109,10 @@ impl Directory {
         segments.filter(move |segment| last.replace(*segment) != Some(*segment))
     }
 
-    /// When `author` compacts its log into a *checkpoint*, it may omit removals of the forgotten `node`'s records only
-    /// if every member folds the `Forget` record first. Returns the position that the checkpoint must wait for: the end
-    /// of another log's checkpoint (its `base`) that contains the record, or 0 if the author's own log has it.
-    /// Waiting for any other position could deadlock, so otherwise this returns `None`, and the removals must be kept.
+    /// A checkpoint of `author` may omit removals of the forgotten `node`'s records only if every member folds the
+    /// `Forget` record first. Returns the position that the checkpoint must wait for: the end of another log's
+    /// checkpoint that contains the record, or 0 if the author's own log has it. Waiting for any other position could
+    /// deadlock, so otherwise this returns `None`, and the removals must be kept.
     pub(in crate::directory) fn checkpoint_that_forgets(
         &self,
         node: NodeId,
@@ -135,8 +132,8 @@ impl Directory {
         })
     }
 
-    /// Drops the logs of the newly forgotten nodes, the cache keys granted to them, and the table rows in which another
-    /// member (`by`) has removed one of their records or declared its data `durable` (stored in the bucket).
+    /// Drops the logs of the newly forgotten nodes, the cache keys granted to them, and the rows in which another
+    /// member has removed one of their records or declared it durable.
     pub(super) fn drop_forgotten(&mut self, log: &mut dyn LogStore) -> Result<(), LogError> {
         let nodes: BTreeSet<NodeId> = take(&mut self.forgotten.to_drop).into_iter().collect();
         if nodes.is_empty() {

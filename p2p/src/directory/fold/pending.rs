@@ -1,9 +1,8 @@
-//! Applies *pending* checkpoints. Each member (*author*, with a `number` as its short id) writes a log in *segments*,
-//! which are batches of records. To *fold* a segment is to add its records to the *directory*, the cluster's state.
+//! Applies pending checkpoints.
 //!
-//! A checkpoint replaces a log with the records that still count. It is pending while all its segments are here, but it
-//! still waits for other logs. Two checkpoints may wait for each other, if the older segments that would have satisfied
-//! them were deleted everywhere. Such checkpoints are applied together.
+//! A checkpoint is *pending* while all its segments are here, but it still waits for other logs. Two checkpoints may
+//! wait for each other, if the older segments that would have satisfied them were deleted everywhere. Such checkpoints
+//! are applied together.
 
 use std::collections::BTreeSet;
 use std::mem::take;
@@ -16,7 +15,7 @@ use crate::log::{LogError, LogStore};
 
 impl Directory {
     /// Drops the logs that no longer count, as after a revocation, and folds everything whose dependencies are now met.
-    /// Returns the changes since the last call, and where each newly applied checkpoint (its log's `base`) starts.
+    /// Returns the changes since the last call, and where each newly applied checkpoint starts.
     pub(super) fn finish_fold(&mut self, log: &mut dyn LogStore) -> Result<FoldResult, LogError> {
         let mut has_advanced = true;
         while has_advanced {
@@ -57,8 +56,8 @@ impl Directory {
             .is_some_and(|author| author.pending_checkpoint().is_some())
     }
 
-    /// Applies the checkpoints that wait only for each other, if any, and folds the later segments (`resume`).
-    /// Returns whether it has applied one.
+    /// Applies the checkpoints that wait only for each other, if any, and folds the later segments. Returns whether it
+    /// has applied one.
     pub(super) fn apply_pending(&mut self, log: &dyn LogStore) -> Result<bool, LogError> {
         self.pending_checkpoints.retain(|number| {
             let author = self.authors.get(number);
