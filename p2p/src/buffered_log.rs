@@ -1,6 +1,5 @@
-//! Log storage that buffers other nodes' log segments in memory while the disk refuses writes. Each member of a cluster
-//! publishes its changes in a *log* of numbered *segments*, and stores the logs of all others. A *checkpoint* restates
-//! a log and replaces its earlier segments. The disk has a *reserve* of space for this node's own log.
+//! Log storage that buffers other nodes' segments in memory while the disk refuses writes. The disk has space reserved
+//! for this node's own log.
 //!
 //! Removals, revocations and private paths thus take effect even on a full disk. Nothing may rely on a buffered
 //! segment: [`LogStore::sync`] fails until it is written, and after a restart it is fetched again.
@@ -74,7 +73,7 @@ impl<L: LogStore> MemoryFallbackLog<L> {
         if segment.head().kind.begins_checkpoint() {
             return self.write_back();
         }
-        // For each log, this is the last segment that must be on the disk, whether only received or *folded* (applied).
+        // For each log, this is the last segment that must be on the disk, whether only received or folded.
         let mut needs = BTreeMap::new();
         for (node, dependency) in log_dependencies(segment) {
             needs.insert(node, dependency.received.max(dependency.folded));

@@ -127,7 +127,7 @@ hex_id!(
     "cache"
 );
 hex_id!(
-    /// A manifest, the list of a NAR's chunks: BLAKE3 of its encoding.
+    /// A manifest: BLAKE3 of its encoding.
     ///
     /// **Shape**: 32 bytes, 64 lower-case hex digits in text.
     ManifestId,
@@ -159,12 +159,12 @@ impl ManifestId {
     }
 }
 
-/// Permanently identifies a record by its position in the signed log that each member writes. Also called a *dot*.
+/// A dot: permanently identifies a record by its position in its author's log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct RecordId {
     /// The log's author.
     pub node: NodeId,
-    /// Number of the log's segment (batch of records), from 1.
+    /// Number of the segment, from 1.
     pub seq: u64,
     /// Position in the segment, from 0.
     pub index: u16,

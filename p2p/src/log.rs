@@ -1,8 +1,7 @@
-//! The storage interface for the signed logs in which all nodes publish their changes. A log is a hash chain of
-//! numbered *segments* (batches of records). A *checkpoint* is a run of segments that replaces all earlier ones.
+//! The storage interface for the logs of all members.
 //!
-//! The logs are the source of truth. The [`Directory`](crate::directory::Directory), the cluster's state, is rebuilt
-//! from them on every start, and reads record bodies from them instead of keeping those in memory.
+//! The logs are the source of truth. The [`Directory`](crate::directory::Directory) is rebuilt from them on every
+//! start, and reads record bodies from them instead of keeping those in memory.
 
 use std::collections::BTreeMap;
 use std::io;

@@ -1,5 +1,5 @@
-//! The framing of the records in a node's replicated log: a kind byte and a length-prefixed body. It can be checked
-//! without knowing the kind, so a node can store and forward the records of newer versions.
+//! The framing of the records in a log: a kind byte and a length-prefixed body. It can be checked without
+//! knowing the kind, so a node can store and forward the records of newer versions.
 
 use thiserror::Error;
 
@@ -46,5 +46,5 @@ impl From<postcard::Error> for RecordError {
     }
 }
 
-/// Longest record body, in bytes. It must fit into a segment (a signed batch of records) with that one's header.
+/// Longest record body, in bytes. It must fit into a segment together with the segment's head.
 pub const RECORD_LEN_MAX: usize = 60 * 1024;

@@ -1,19 +1,18 @@
 //! The messages with which two nodes find and fetch each other's missing log segments.
 //!
-//! Each node appends numbered *segments* (signed batches of records) to its own log, and copies all other logs. Logs
-//! have no gaps, so their *tips* (last segments) describe all that a node has. A sync has three steps, each one request
-//! and one response of bounded length:
+//! Logs have no gaps, so their tips describe all that a node has. A sync has three steps, each one request and one
+//! response of bounded length:
 //!
 //! 1. [`SyncRequest::Hello`] sends a hash of all tips. If the peer's hash is equal, the sync is done. Otherwise the
 //!    reply has one hash for each of 64 groups of nodes.
 //! 2. [`SyncRequest::Tips`] requests the tips in the groups that differ.
 //! 3. [`SyncRequest::Pull`] requests the missing segments, as often as needed.
 //!
-//! Nodes with equal tips have equal logs, and should have derived (*folded*) equal states from them. They occasionally
-//! verify this with [`SyncRequest::Shards`].
+//! Nodes with equal tips have equal logs, and should have folded equal directories from them. They occasionally verify
+//! this with [`SyncRequest::Shards`].
 //!
 //! Data flows only to the requester, so a node that receives a differing hello starts its own sync. Tips include the
-//! hash of the last segment, which detects a *fork* (two versions of one log by its author) even at equal lengths.
+//! hash of the last segment, which detects a fork even at equal lengths.
 //!
 //! **Shape**: version, then postcard.
 
@@ -57,7 +56,7 @@ pub enum SyncRequest {
         /// In order of urgency.
         ranges: Vec<SegmentRange>,
     },
-    /// Requests digests of the state, [`SHARDS_PER_REQUEST`] shards (256ths) at a time.
+    /// Requests digests of the directory, [`SHARDS_PER_REQUEST`] shards at a time.
     Shards {
         /// The hash of all log tips. States are comparable only if it matches.
         summary: u64,

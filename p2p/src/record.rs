@@ -1,7 +1,5 @@
-//! The records that nodes publish in their logs. Each node signs its own log in numbered batches (*segments*), and
-//! every member copies all logs. A record alone proves nothing: the [`Directory`], the state that is derived from all
-//! logs, decides whether it counts. A *dot* is a [`RecordId`]: a record's author, segment and index. A path's *version*
-//! is the path with one particular NAR. The submodules define the larger record bodies, and how cache settings `merge`.
+//! The records that nodes publish in their logs. A record alone proves nothing: the [`Directory`] decides whether it
+//! counts.
 //!
 //! **Shape**: `kind (1 byte) ‖ length (varint) ‖ body`. The body is postcard, with trailing bytes allowed for fields of
 //! newer releases. Records are stored and forwarded byte for byte. Unknown or unreadable records are kept but ignored.
@@ -69,14 +67,14 @@ pub enum Record {
     Remove(PathRemovalRecord),
     /// An encrypted record of a private cache.
     Sealed(SealedRecord),
-    /// Proof that a node signed two conflicting versions of its log, which excludes it from the cluster.
+    /// Proof that a node forked its log, which excludes it from the cluster.
     Fork(ForkProof),
-    /// In a checkpoint (a compacted log): the positions up to which its author had applied other logs.
+    /// In a checkpoint: the positions up to which its author had folded other logs.
     DependsOn(Vec<LogPosition>),
     /// The author left the cluster and is not a member until it publishes a certificate again.
     Left(DepartureRecord),
-    /// A keeper (a member that writes the S3 bucket) verified that the bucket has the data of these records, which are
-    /// paths or backups of cache keys. They thus survive the loss of all nodes.
+    /// A keeper verified that the bucket has the data of these records, which are paths or backups of cache keys. They
+    /// thus survive the loss of all nodes.
     Durable(Vec<RecordId>),
     /// Revoked client tokens.
     RevokedTokens(Vec<RevokedToken>),
@@ -88,7 +86,7 @@ pub enum Record {
     Tombstones(TombstoneRecord),
     /// New signatures for paths that are published already.
     Notes(SignatureNotes),
-    /// The author *promises* to keep these paths until it withdraws. Only such copies count towards the wanted number.
+    /// The author promises to keep these paths until it withdraws. Only such copies count towards the wanted number.
     Promise(PromiseRecord),
     /// The author no longer promises to keep these paths.
     Withdraw(PromiseRecord),
@@ -98,7 +96,7 @@ pub enum Record {
     Presence(MemberPresence),
     /// A build log or a realisation that goes with a path.
     Attachment(Attachment),
-    /// Drops the logs of ended CI jobs, which were members briefly. The author has copied the records that still count.
+    /// Drops the logs of ended CI jobs. The author has copied their live records.
     Forget(Signed<EndedJobs>),
     /// A record of a newer release, kept as it is.
     Unknown {
@@ -189,8 +187,8 @@ pub struct TombstoneRecord {
     pub at: UnixTime,
     /// The paths.
     pub paths: Vec<StorePathHash>,
-    /// The path versions that a quarantine (a removal of faulty paths) covers, as far as its author knew them. On the
-    /// wire they follow the other fields, so older programs ignore them.
+    /// The path versions that a quarantine covers, as far as its author knew them. On the wire they follow the other
+    /// fields, so older programs ignore them.
     #[serde(skip)]
     pub versions: Vec<(StorePathHash, NarTag)>,
 }
@@ -232,7 +230,7 @@ pub struct TouchRecord {
 
 /// Names a path among those of its cache: the first 8 bytes of its hash part.
 ///
-/// A [`TouchRecord`] record applies to all paths with the tag. A collision only delays expiry.
+/// A [`TouchRecord`] applies to all paths with the tag. A collision only delays expiry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct PathTag([u8; 8]);
 
@@ -311,7 +309,7 @@ pub enum RemovalReason {
     Quarantine,
 }
 
-/// A record of a private cache, encrypted with the key of `epoch`. Each rotation of the cache's key starts a new epoch.
+/// A record of a private cache, encrypted with the key of `epoch`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SealedRecord {
     /// The cache whose key opens it.

@@ -1,17 +1,13 @@
 //! A node's copy of all logs. Writes and publishes its own log and fetches missing segments.
 //!
-//! Each member writes its changes as *records* into its own log, in signed and numbered batches called *segments*. The
-//! *directory* is the cluster's state. To *fold* a segment is to apply its records to it, and a *refold* rebuilds it
-//! from all logs. A *checkpoint* restates a log's live records, which a *scan* finds, and replaces its earlier
-//! segments. A CI job is a temporary member. After it ends, a `Forget` record makes all members drop its log, which is
-//! then *forgotten*. The *bucket* is S3 storage that has a copy of the logs, so that they survive losing all nodes.
+//! The bucket has a copy of the logs too, so that they survive the loss of all nodes.
 //!
 //! The replica uses no clock, randomness or network: [`Replica::handle`] takes an event and returns actions. It writes
 //! to its [`LogStore`] directly, because every folded segment must be stored.
 //!
-//! Gossip only speeds things up. The replica compares log *tips* (last segments) with a peer and fetches the difference
+//! Gossip only speeds things up. The replica compares log tips with a peer and fetches the difference
 //! ([`crate::reconcile`]) on connect, three times a minute with a random peer, when a segment arrives before its
-//! predecessors, and when gossip to a peer was dropped. One such sync is a *session*.
+//! predecessors, and when gossip to a peer was dropped. One such sync is a session.
 //!
 //! **Own log.** Writing two segments with one number is a fork and gets the node excluded forever. A node whose disk
 //! was rolled back would do this unknowingly, so it first queries a peer for the tip of its own log and fetches any
@@ -486,7 +482,7 @@ impl<L: LogStore> Replica<L> {
     }
 
     /// Restarts the timeout of the `Starting` phase after a segment of `author` has arrived, if that is this node, or
-    /// if this node's log is *blocked*: its next segment has arrived, but waits for another log.
+    /// if this node's next segment has arrived but waits for another log.
     fn prolong_start(&mut self, now: UnixMillis, author: NodeId) {
         if (author == self.me || self.is_blocked(self.me))
             && let WritePhase::Starting { since, .. } = &mut self.phase
@@ -542,7 +538,7 @@ impl<L: LogStore> Replica<L> {
     /// might be accepted.
     fn has_capacity_for(&self, record: &Record) -> bool {
         match record {
-            // A private cache's encrypted record may be a removal too: of paths, or of a promise to keep them.
+            // A sealed record may be a removal too: of paths, or of a promise to keep them.
             Record::Sealed(sealed) if self.is_nearly_full() => {
                 let inside = self.directory.unseal_record(self.me, sealed);
                 matches!(inside, Some(Record::Tombstones(_) | Record::Withdraw(_)))
@@ -588,8 +584,8 @@ impl<L: LogStore> Replica<L> {
         !self.queue.has_capacity() || len + queued_bytes >= self.log_len_max / 8 * 7
     }
 
-    /// Queues the *uncarried* records, so that other members learn them: fork proofs, revocations and `Forget` records
-    /// that are in no valid log, because this node has detected them itself, or their only log no longer counts.
+    /// Queues the fork proofs, revocations and `Forget` records that are in no valid log, so that other members learn
+    /// them. Either this node has detected them itself, or their only log no longer counts.
     fn publish_uncarried(&mut self, now: UnixMillis) {
         if self.queue.bytes == 0 {
             for record in self.directory.uncarried_records() {

@@ -1,5 +1,4 @@
-//! *Segments*: the signed, hash-chained batches of records that make up a node's log, which all members copy. A
-//! *checkpoint* is a run of segments that restates the log's live records, and replaces all earlier segments.
+//! The signed, hash-chained segments that make up a node's log.
 //!
 //! A segment is a short signed head and a body of records that the head names by hash. The signature thereby covers
 //! everything, while two heads alone, a few hundred bytes, prove that a node wrote two different logs ([`ForkProof`]).
@@ -280,8 +279,8 @@ fn check_head(head: &SegmentHead) -> Result<(), SegmentError> {
     Ok(())
 }
 
-/// Two signed heads that no honest log can both have: either two different segments of one number, or a segment and
-/// another that names a different one as its predecessor. Their author is excluded from the cluster.
+/// Proves a *fork*, by two signed heads that no honest log can both have: either two different segments of one number,
+/// or a segment and another that names a different one as its predecessor. Their author is excluded from the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ForkProof {
     first: Signed<SegmentHead>,
@@ -320,7 +319,7 @@ impl ForkProof {
 }
 
 impl SegmentEntry<'_> {
-    /// The record's id, also called its *dot*, given that the segment is in the log of `node`.
+    /// The record's id, given that the segment is in the log of `node`.
     pub fn dot(&self, node: NodeId) -> RecordId {
         RecordId {
             node,

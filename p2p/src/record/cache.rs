@@ -67,8 +67,8 @@ pub struct CacheConfig {
     pub tenant: Option<TenantOwnershipFlag>,
 }
 
-/// The *mark* that says whether a cache belongs to a tenant (a user outside the team). The greatest value in the
-/// derived order counts: the latest change, and of two concurrent ones, the one that sets the mark.
+/// Marks whether a cache belongs to a tenant. The greatest value in the derived order counts: the latest change, and of
+/// two concurrent ones, the one that sets the mark.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct TenantOwnershipFlag {
     /// The version of the configuration that set or lifted it.

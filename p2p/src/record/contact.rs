@@ -16,7 +16,7 @@ pub struct MemberContact {
     pub hub: Option<RelayHubReason>,
 }
 
-/// Why a member counts as a *hub*, which relays connections for other members.
+/// Why a member counts as a hub, which relays connections for other members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RelayHubReason {
     /// Its operator has asked it to relay.

@@ -1,7 +1,7 @@
 //! Changes the keys of a cache, and merges configurations that administrators wrote concurrently.
-//! `public_keys` has the current signing key first, then the old ones, oldest first. `history` has a *period* for each
-//! key: a short hash of it (`tag`), the configuration version from which it signed (`since`), and its expiry (`until`).
-//! A *dropped* key keeps its period, so that a merge with an older configuration does not bring the key back.
+//!
+//! `public_keys` has the current signing key first, then the old ones, oldest first. `history` has a [`KeyPeriod`] for
+//! each key. A dropped key keeps its period, so that a merge with an older configuration does not bring the key back.
 
 use std::collections::BTreeMap;
 
@@ -44,7 +44,7 @@ impl CacheConfig {
         !self.public_keys.contains(key) && self.has_had_key(key)
     }
 
-    /// When an old key *ends*, that is, expires; `None` is never.
+    /// When an old key expires; `None` is never.
     pub fn key_end(&self, key: &PublicKey) -> Option<UnixTime> {
         self.period(key_tag(key))?.until
     }

@@ -19,7 +19,7 @@ impl PathRecord {
     pub const LEN_MAX: usize = NarInfo::LEN_MAX;
 
     /// The records that publish this path: one, or its parts and its head. They must be written in this order, with no
-    /// other path in between. Each still fits into a record when it is *sealed*: encrypted for a private cache.
+    /// other path in between. Each still fits into a record when it is sealed.
     ///
     /// **Errors**: [`RecordError::Length`] above [`PathRecord::LEN_MAX`].
     pub fn into_records(self) -> Result<Vec<Record>, RecordError> {

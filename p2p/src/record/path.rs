@@ -1,8 +1,8 @@
-//! The record with which a node (its *author*) publishes a store path in its replicated log, and its binary encoding.
+//! The record with which a node publishes a store path, and its binary encoding.
 //!
-//! A *removal* of a path *ends* (cancels) the records whose ids it lists. Records that its author did not know may end
-//! too, as `origin` and `renews` decide, so that only a new push brings the path back. A *quarantine* is the removal of
-//! a faulty path, and ends even a new push, unless its author had already seen the quarantine.
+//! A removal ends the records whose dots it lists. Records that its author did not know may end too, as `origin` and
+//! `renews` decide, so that only a new push brings the path back. A quarantine ends even a new push, unless the push's
+//! author had already seen the quarantine.
 
 use attic_store::narinfo::ContentAddress;
 use attic_store::pusher::{FirstPushers, PathPushRecord};
@@ -29,7 +29,7 @@ pub struct PathRecord {
     pub file_hash: FileHash,
     /// Size of the NAR as transferred, in bytes.
     pub file_size: u64,
-    /// The hash of the list of the NAR's chunks.
+    /// The id of the NAR's manifest.
     pub manifest: ManifestId,
     /// The time of the last push or read known to the author, from which the path expires; 0 if not recorded.
     pub used_at: UnixTime,

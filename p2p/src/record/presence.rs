@@ -1,5 +1,4 @@
-//! A member's heartbeat record in its replicated log, which also tells the others what it can and will do for them.
-//! To *promise* a path is to commit to keeping a copy of it.
+//! A member's heartbeat record, which also tells the others what it can and will do for them.
 
 use serde::{Deserialize, Serialize};
 

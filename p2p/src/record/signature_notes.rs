@@ -1,4 +1,4 @@
-//! *Notes*: log records that add signatures to paths which are already published, for example after a key rotation.
+//! *Notes* are records that add signatures to paths which are already published, for example after a key rotation.
 
 use attic_store::{Signature, StorePathHash};
 

@@ -1,5 +1,4 @@
-//! Divides a *checkpoint*, which compacts a node's log by restating its live records, into *parts* that each fit one
-//! log segment, and reads them one at a time. An *entry* is a record with its original segment number and index.
+//! Divides a checkpoint into parts that each fit one segment, and reads them one at a time.
 
 use std::collections::VecDeque;
 
@@ -11,8 +10,8 @@ use crate::signed::Signed;
 
 /// A checkpoint that is being written. New records wait until its last part is written.
 pub(super) struct CheckpointWriter {
-    /// The unwritten entries that precede the live records: the author's membership certificate, which peers need to
-    /// accept the checkpoint, and its dependencies on other logs. They have segment number 0, as they are new.
+    /// The unwritten entries that precede the live records: the author's certificate, which peers need to accept the
+    /// checkpoint, and its dependencies on other logs. They have segment number 0, as they are new.
     preamble: VecDeque<Vec<u8>>,
     live: LiveRecords,
     /// The number of entries in each part.

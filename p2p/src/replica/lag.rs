@@ -1,6 +1,4 @@
-//! Estimates how many log segments this node is behind each peer, and each peer behind this node. Every member copies
-//! every member's log of numbered segments. A *session* is one comparison of logs with a peer, and a log's *tip* is its
-//! last segment. `directory.seq` is the last applied one. All members drop (*forget*) the logs of ended CI jobs.
+//! Estimates how many segments this node is behind each peer, and each peer behind this node.
 
 use std::collections::BTreeMap;
 
@@ -68,7 +66,7 @@ impl<L: LogStore> Replica<L> {
     pub fn sync_progress(&self) -> SyncProgress {
         let sessions = self.sync.sessions.values();
         let is_fetching = sessions.clone().any(|session| match session.step {
-            // These four steps request the peer's tips or missing segments. `targets` are the logs left to fetch.
+            // These four steps request the peer's tips or missing segments.
             SyncStep::Tips { .. } | SyncStep::Pull { .. } => true,
             SyncStep::Probe { .. } | SyncStep::Awaited => true,
             SyncStep::Hello | SyncStep::Shards { .. } | SyncStep::Repair => false,

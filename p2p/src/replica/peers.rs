@@ -1,8 +1,6 @@
-//! Schedules *syncs* with connected peers. Every member copies every member's log, which consists of numbered segments.
-//! In a sync, or *session*, this node compares the logs' *tips* (last segments) with a peer and fetches what is
-//! missing. Data flows only to the requester, so a peer may sync *back*. A *round* is the periodic sync with a random
-//! peer. A *checkpoint* is a run of segments that replaces all earlier ones of its log. The *bucket* is S3 storage,
-//! from which copies of the logs can be read too. Between syncs, new segments spread by *gossip*, which may lose some.
+//! Schedules sync sessions with connected peers, since gossip may lose segments.
+//!
+//! Data flows only to the requester, so a peer may sync back. A *round* is the periodic sync with a random peer.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -98,8 +96,8 @@ pub(super) enum SyncStep {
     /// Requests a log that is not a target, but that the targets' next segments depend on. If the cluster has dropped
     /// that log, the peer sends the records that say so, which ends the wait.
     Awaited,
-    /// Checks that both nodes derive the same state from the same logs, by comparing hashes of that state's 256 parts
-    /// (*shards*) from number `first` on. The comparison is valid only while all tips still hash to `summary`.
+    /// Checks that both nodes derive the same state from the same logs, by comparing the digests of the shards from
+    /// number `first` on. The comparison is valid only while all tips still hash to `summary`.
     Shards { summary: u64, first: u8 },
     /// Requests segments that are damaged on this node.
     Repair,

@@ -1,8 +1,8 @@
-//! Fetches the segments (numbered batches of records) of the members' logs that a peer has and this node is missing.
+//! Fetches the segments that a peer has and this node is missing.
 //!
-//! A *session* is one sync with one peer. Comparing logs has given it its *targets*: one for each log to fetch.
-//! [`Replica::pull`] sends one request, and the handler of the response calls it again. A session that sends no further
-//! request has ended. Each request is the first of these that applies:
+//! Comparing logs has given the session one [`FetchTarget`] for each log to fetch. [`Replica::pull`] sends one request,
+//! and the handler of the response calls it again. A session that sends no further request has ended. Each request is
+//! the first of these that applies:
 //!
 //! | [`SyncStep`] | when | requests |
 //! |---|---|---|
@@ -11,9 +11,6 @@
 //! | `Pull` | any target is left | the next segments of the first targets |
 //!
 //! A segment may name records of another log. Until that has arrived, the segment waits, and its own log is *blocked*.
-//! The *window* is the most segments in one request. *Compacting* a log replaces its segments so far by a *checkpoint*,
-//! a run of new segments. A log is *forked* if its author signed two segments of one number. The log of a finished CI
-//! job is eventually *forgotten*: a record in another log tells all members to delete it.
 
 use std::collections::BTreeSet;
 

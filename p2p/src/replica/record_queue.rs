@@ -1,5 +1,5 @@
-//! Encoded records that wait to be written to this node's replicated log together, as one signed *segment*.
-//! A *commit* is a batch of records whose caller waits for a *receipt*, which says that they are on disk.
+//! Encoded records that wait to be written to this node's log together, as one segment. The caller of a commit waits
+//! for a receipt, which says that its records are on disk.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -111,7 +111,7 @@ impl RecordQueue {
     }
 }
 
-/// This node's next segment. Until it is on disk, it is neither applied to the cluster's state nor sent to a peer.
+/// This node's next segment. Until it is on disk, it is neither folded nor sent to a peer.
 ///
 /// There is one at a time: a crash must not leave a later segment without an earlier one.
 pub(super) struct StagedSegment {
@@ -124,7 +124,7 @@ pub(super) struct StagedSegment {
 pub(super) enum StagedContent {
     /// This many records from the front of the queue.
     Records(usize),
-    /// A part of a rewrite that compacts the log. It takes nothing from the queue.
+    /// A part of a checkpoint. It takes nothing from the queue.
     CheckpointPart,
 }
 

@@ -1,6 +1,7 @@
-//! Detects and repairs corruption of the members' stored logs, and of the *directory*: the cluster's state, which is
-//! *folded* (derived) from them alone. A log is a hash chain of signed *segments*, so its *tip* (last segment)
-//! identifies all of it. Repair therefore needs no trust in peers:
+//! Detects and repairs corruption of the stored logs and of the directory.
+//!
+//! The directory is folded from the logs alone, and a log is a signed hash chain, so its tip identifies all of it.
+//! Repair therefore needs no trust in peers:
 //!
 //! - **The log** is verified daily and on suspicion: signatures, and the chain up to the folded tip. A bad segment is
 //!   fetched from any peer and must match the id that its successor names.
@@ -117,7 +118,7 @@ impl<L: LogStore> Replica<L> {
         (fits && segment.verify().is_ok()).then(|| segment.id())
     }
 
-    /// Requests damaged segments from a peer, if that is due and the limit on *sessions* (running syncs) allows it.
+    /// Requests damaged segments from a peer, if that is due and the limit on sessions allows it.
     pub(super) fn request_damaged(&mut self, now: UnixMillis) {
         let directory = &self.directory;
         // Segments past the folded tip are fetched by the normal sync.

@@ -1,7 +1,4 @@
-//! The state of a node's self-repair. Each member's log is a hash chain of signed *segments*, numbered by `seq`. A node
-//! verifies its copies of the logs daily, and fetches damaged segments again. The *directory* is the cluster's state,
-//! derived from the logs. Peers compare theirs by a digest of each of its 256 *shards*. After a mismatch, a node
-//! *refolds*: it derives its directory again. If the digest stays the same, its own was sound, so the peer is wrong.
+//! The state of a node's self-repair: timers, damaged segments, and the mismatches found with peers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -36,7 +33,7 @@ pub(super) struct RepairState {
     /// When the logs are verified next.
     pub(super) verify_at: Option<UnixMillis>,
     pub(super) verification: Option<LogVerification>,
-    /// The damaged segments that were already applied to the directory, by author and number.
+    /// The damaged segments that were already folded, by author and number.
     pub(super) damaged: BTreeSet<(NodeId, u64)>,
     /// Whether `damaged` has overflowed `DAMAGED_MAX`, so that some damaged segments are not listed.
     pub(super) more_damaged: bool,

@@ -1,14 +1,13 @@
-//! Anti-entropy: finds the log segments that a peer has and this node is missing, and serves such requests of peers.
-//! Every member copies every member's log, and applies (*folds*) its numbered segments into the `directory`.
+//! Anti-entropy: finds the segments that a peer has and this node is missing, and serves such requests of peers.
 //!
-//! A *session* with a peer has one request in flight, which its [`SyncStep`] names:
+//! A session with a peer has one request in flight, which its [`SyncStep`] names:
 //!
-//! 1. `Hello` sends the *summary*, a hash of the *tips* (last segments) of all logs. If the peer's differs, it replies
-//!    with a hash for each of 64 *groups* of logs. A `u64` is a set of groups.
-//! 2. `Tips` requests the tips in the groups that differ. A log that is longer there becomes a fetch *target*.
+//! 1. `Hello` sends the summary, a hash of the tips of all logs. If the peer's differs, it replies with a hash for each
+//!    of 64 groups of logs. A `u64` is a set of groups.
+//! 2. `Tips` requests the tips in the groups that differ. A log that is longer there becomes a fetch target.
 //! 3. `Pull` fetches the targets. `Probe` finds where a compacted log now starts, and `Awaited` requests a log that the
 //!    targets depend on. `Repair` refetches segments that are damaged here.
-//! 4. If the logs are equal, `Shards` checks that the directories are too, by comparing hashes of their parts.
+//! 4. If the logs are equal, `Shards` checks that the directories are too, by comparing the digests of their shards.
 //!
 //! A response takes its session out of the table, and only `send_request` puts it back. So a session ends when it is
 //! dropped. Data flows only to the requester: `sync_back` invites the peer to sync in return.
@@ -72,7 +71,6 @@ impl<L: LogStore> Replica<L> {
             }
             Ok(SyncRequest::Pull { ranges }) => {
                 let segments = self.read_ranges(&self.redirect_dropped_log(ranges));
-                // `lags` tracks, since the last hello, how far each peer is ahead of this node or behind it.
                 if let Some(known) = self.lags.get_mut(&from) {
                     known.peer_missing = known.peer_missing.saturating_sub(segments.len() as u64);
                 }
@@ -96,8 +94,8 @@ impl<L: LogStore> Replica<L> {
         self.actions.push(ReplicaAction::Respond { id, bytes });
     }
 
-    /// Equal logs show that this node has caught up, unless it is *joining* (new, and never caught up), since the peer
-    /// may be new too. A hello does not tell that, but a reply does, so a joining node syncs back even then.
+    /// Equal logs show that this node has caught up, unless it is joining, since the peer may be new too. A hello does
+    /// not tell that, but a reply does, so a joining node syncs back even then.
     fn respond_to_hello(&mut self, from: NodeId, summary: u64, sync_back: bool) -> SyncResponse {
         let mine = self.summary();
         let differs = mine.all != summary;
@@ -115,9 +113,9 @@ impl<L: LogStore> Replica<L> {
         }
     }
 
-    /// A CI job is a temporary member, whose log is dropped (*forgotten*) after it ends. A peer that still requests it
-    /// would wait for ever, so it gets the segments of other logs that announce this drop and later ones instead. It
-    /// asked for segments 1 to `to`, so it gets at most `to` of them. Any other request is returned unchanged.
+    /// A peer that still requests the log of a forgotten job would wait for ever, so it gets the segments of other logs
+    /// that announce this drop and later ones instead. It asked for segments 1 to `to`, so it gets at most `to` of
+    /// them. Any other request is returned unchanged.
     fn redirect_dropped_log(&self, ranges: Vec<SegmentRange>) -> Vec<SegmentRange> {
         match ranges[..] {
             [SegmentRange { node, to, .. }] if self.directory.is_forgotten(node) => {

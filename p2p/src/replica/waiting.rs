@@ -1,5 +1,5 @@
-//! Buffers segments of the members' logs that arrived too early: before their predecessors, or before a part of another
-//! log that they depend on. The *directory* is the state to which each log's segments are applied in order.
+//! Buffers segments that arrived too early: before their predecessors, or before a part of another log that they depend
+//! on.
 
 use std::collections::BTreeMap;
 
@@ -39,8 +39,7 @@ impl WaitingSegments {
         Some(*first)
     }
 
-    /// Takes each log's next segment, if it is here. Drops the older ones, and all segments of a *forgotten* log: that
-    /// of a CI job that has ended, which no member keeps.
+    /// Takes each log's next segment, if it is here. Drops the older ones, and all segments of a forgotten job.
     pub(super) fn take_next_segments(&mut self, directory: &Directory) -> Vec<Segment> {
         let mut next_segments = Vec::new();
         self.segments.retain(|&(node, seq), segment| {

@@ -1,9 +1,8 @@
-//! Appends to this node's own log, one signed *segment* (batch of records) at a time.
+//! Appends to this node's own log, one segment at a time.
 //!
-//! A segment has new records from the *queue*, or a part of a *checkpoint*, which restates the live records so that
-//! older segments can go. It is signed, *staged* until the disk has it, and only then applied to the *directory* (the
-//! cluster's state) and gossiped. Otherwise a crash could make this node sign one number twice: a *fork*, which
-//! excludes it for good and *retires* its log. Records leave the queue last, so a failed write loses none.
+//! A segment has new records from the queue, or a part of a checkpoint. It is signed, staged until the disk has it, and
+//! only then folded and gossiped. Otherwise a crash could make this node sign one number twice, and that fork would
+//! exclude it for good. Records leave the queue last, so a failed write loses none.
 
 use std::task::Poll;
 use std::time::Duration;
@@ -109,7 +108,7 @@ impl<L: LogStore> Replica<L> {
         }
     }
 
-    /// The position of this node's next segment. Its timestamp `hlc` (hybrid logical clock) never goes back.
+    /// The position of this node's next segment. Its `hlc` never goes back.
     pub(super) fn next_position(&self, now: UnixMillis) -> SegmentPosition {
         let tip = self.directory.tip(self.me);
         SegmentPosition {

@@ -1,7 +1,7 @@
-//! Compares the *directory* (the cluster's state, derived from the members' signed logs) with a peer's, by the digest
-//! of each of its 256 *shards*. Nodes must agree if they have the same logs (`summary().all` is a hash of where each
-//! log ends) and derive the state by the same rules (`FOLD_VERSION`). If they differ, this node verifies its logs,
-//! fetches damaged parts again, and *refolds*: it derives the directory anew, which shows who is wrong.
+//! Compares the directory with a peer's, shard by shard.
+//!
+//! Nodes must agree if they have the same logs and the same `FOLD_VERSION`. If they differ, this node verifies its
+//! logs, fetches damaged segments again, and refolds, which shows who is wrong.
 
 use crate::directory::{DirectoryChange, FOLD_VERSION};
 use crate::ids::NodeId;
@@ -61,7 +61,7 @@ impl<L: LogStore> Replica<L> {
         let mine = self.digests_from(first);
         let pairs = || (first..=u8::MAX).zip(mine.iter().zip(&theirs));
         let agrees = |shard: u8| pairs().any(|(of, (mine, theirs))| of == shard && mine == theirs);
-        // A peer that was found wrong (*divergent*) is cleared once that shard agrees.
+        // A peer that was found wrong is cleared once that shard agrees.
         let divergent = self.repair.divergent.get(&from);
         if divergent.is_some_and(|divergent| agrees(divergent.shard)) {
             self.repair.divergent.remove(&from);
