@@ -1,14 +1,14 @@
-//! Deletes unused *packs* (objects with chunks of NARs) from the S3 bucket, while uploads may start to rely on them.
+//! Deletes unused packs from the S3 bucket, while uploads may start to rely on them.
 //!
-//! A *keeper* is a member that may write the bucket. For each path *record* that it uploads, it adds a *reference*, the
-//! list of the packs needed, to its *journal* in the bucket. To delete a pack, it first *condemns* it in a list in the
-//! bucket. It then either *saves* the pack (withdraws the condemnation), or *dooms* it, which is irrevocable.
+//! For each path record that a keeper uploads, it adds a reference to its [`journal`](crate::journal). To delete a
+//! pack, it first condemns it. It then either *saves* the pack, which withdraws the condemnation, or *dooms* it, which
+//! is irrevocable.
 //!
 //! Does no I/O. Each state names the next bucket request, and only its response leads to the next state. This enforces
 //! the order that safety depends on:
 //!
-//! - a *writer* ([`DurabilityStateMachine`]) writes a reference *and then* checks the condemnations and that the packs
-//!   exist. If all is well, it declares the record *durable*, that is, safely stored;
+//! - a writer ([`DurabilityStateMachine`]) writes a reference *and then* checks the condemnations and that the packs
+//!   exist. If both checks pass, it declares the record durable;
 //! - a [`Collector`] condemns packs *and then* looks for references. It deletes unreferenced packs *and then* confirms
 //!   that they are gone before it drops them from its condemnations.
 //!
@@ -38,7 +38,7 @@
 //!
 //! # Versions
 //!
-//! A keeper writes each change of its [`Condemnations`] as a new object with the next *version* number. The highest
+//! A keeper writes each change of its [`Condemnations`] as a new object with the next version number. The highest
 //! version counts, or the union if several objects have that number. If a restarted keeper finds version n, a write
 //! from before the restart may still arrive as n + 1, but no higher. So the keeper's own n + 1 only repeats version n,
 //! and it saves or deletes no pack until n + 2 has superseded any late write. No state is needed outside the bucket.
@@ -128,7 +128,7 @@ pub struct ReadCondemnationsStep {
     reader: CondemnationReader,
 }
 
-/// The next step is checking that the packs of the records' alternatives, called *replacements*, exist.
+/// The next step is checking that the packs of the records' alternatives exist.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct CheckReplacementsStep {
     review: PacksUnderReview,
@@ -229,8 +229,8 @@ impl ReadJournalsStep {
         &self.sets.condemned
     }
 
-    /// Dooms unreferenced packs and looks for replacements of referenced packs. `references` must
-    /// cover all journals, from listings started after the version was written.
+    /// Dooms unreferenced packs and looks for alternatives to referenced packs. `references` must cover all journals,
+    /// from listings started after the version was written.
     pub fn read(
         self,
         references: &PackReferenceIndex,

@@ -1,5 +1,4 @@
-//! The objects that *keepers* (members that may write the S3 bucket) store next to the *packs* (files of NAR chunks):
-//! *journals*, which record what the bucket contains, and *condemnations*, which list the packs about to be deleted.
+//! The journals and condemnations that keepers store in the bucket, beside the packs.
 //!
 //! Every key is written only once, and journals and condemnations are below a prefix of their writer:
 //!
@@ -9,13 +8,13 @@
 //! | `log/<keeper>/<number>-<random>` | that keeper | [`JournalEntry`]: references, and segments of all logs |
 //! | `gc/<keeper>/<version>-<random>` | that keeper | [`Condemnations`]; the highest version counts |
 //!
-//! A reference lists the packs that a path record needs. A keeper that uploads stores it before reading condemnations,
-//! and a keeper that collects garbage condemns before reading references, so at least one of them sees the other.
-//! A path is durable ([`Record::Durable`]) only after the entry was written, the condemnations were
-//! read, and then every pack was seen to exist. Until then a reference may name a deleted pack.
+//! A *reference* lists the packs that a path record needs, and a *condemnation* names a pack that is about to be
+//! deleted. A keeper that uploads stores its reference before reading condemnations, and a keeper that collects garbage
+//! condemns before reading references, so at least one of them sees the other. A path is durable ([`Record::Durable`])
+//! only after the entry was written, the condemnations were read, and then every pack was seen to exist. Until then a
+//! reference may name a deleted pack.
 //!
-//! Journals also contain the members' *logs*, the signed records of all changes, in numbered batches (*segments*). So
-//! the cluster can be rebuilt from the bucket alone ([`LogRestorer`]). A *checkpoint* replaces earlier segments.
+//! Journals also contain the members' logs, so the cluster can be rebuilt from the bucket alone ([`LogRestorer`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -239,7 +238,7 @@ impl LogRestorer {
         self.refused += usize::from(*kept.bytes() != bytes);
     }
 
-    /// Recovers each cache's latest owner key from its *escrow*, a copy encrypted for `key`. Includes destroyed caches.
+    /// Recovers each cache's latest owner key from its escrow. Includes destroyed caches.
     pub fn escrowed_keys(&self, key: &ClusterKey) -> Vec<EscrowedKey> {
         let mut newest: BTreeMap<CacheId, EscrowedKey> = BTreeMap::new();
         let segments = self.logs.values().flat_map(BTreeMap::values);

@@ -1,8 +1,8 @@
 //! Private caches: replicated to the whole cluster, readable only with a key.
 //!
-//! Each member writes its changes as *records* into a signed log, and every member stores and forwards every log. So a
-//! private cache's records are *sealed* (encrypted) with a key that only its readers have. This covers its
-//! configuration, its paths (hashes, names, references, signatures), its pins and which members store its NARs.
+//! Every member stores and forwards every log, so a private cache's records are sealed with a key that only its readers
+//! have. This covers its configuration, its paths (hashes, names, references, signatures), its pins and which members
+//! store its NARs.
 //!
 //! **Outsiders**, members without read access, can see:
 //!
@@ -22,16 +22,16 @@
 //! access. Until then, including while that node is offline, records use the old key. They reach the former reader only
 //! through a misbehaving member, since no other member talks to it.
 //!
-//! **Keys.** A cache's keys form a one-way chain ([`EpochKey`]): each key yields all older keys but not the next, so a
-//! reader needs only the newest, which its [`Keyring`] keeps. It arrives in a [`KeyGrant`] sealed to the reader
-//! ([`grant_read`]), along with the cache's *genesis*, the record that founded it. The cache id is the hash of that
-//! record, which names the key that must sign the grant, so grants cannot be forged.
+//! **Keys.** Each rotation of a cache's key starts a new *epoch*. The keys form a one-way chain ([`EpochKey`]): each
+//! yields all older keys but not the next, so a reader needs only the newest, which its [`Keyring`] keeps. It arrives
+//! in a [`KeyGrant`] sealed to the reader ([`grant_read`]), along with the cache's genesis. The cache id is the hash of
+//! the genesis, which names the key that must sign the grant, so grants cannot be forged.
 //!
 //! Write access to a private cache implies read access, since writing needs the key.
 //!
-//! **Escrow.** Whoever has the cluster key, which admits members, can already read every cache by admitting a node of
-//! their choice. The owner key of every cache, public or private, is therefore also sealed to the cluster key
-//! ([`put_into_escrow`]). The logs and the cluster key then suffice to rebuild a cluster that lost all its nodes.
+//! **Escrow.** Whoever has the cluster key can already read every cache by admitting a node of their choice. The owner
+//! key of every cache, public or private, is therefore also sealed to the cluster key ([`put_into_escrow`]). The logs
+//! and the cluster key then suffice to rebuild a cluster that lost all its nodes.
 //!
 //! [`KeyGrant`]: crate::record::KeyGrant
 

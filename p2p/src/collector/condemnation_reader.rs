@@ -1,5 +1,4 @@
-//! Reads the *condemnations* in the cluster's S3 bucket, one object at a time, without doing I/O itself. They list the
-//! *packs* (objects with chunks) that each *keeper* (a member that writes the bucket) is about to delete.
+//! Reads the keepers' condemnations one object at a time, without doing I/O itself.
 
 use std::collections::{BTreeSet, VecDeque};
 

@@ -1,6 +1,5 @@
-//! Tracks which path records still need *packs* (objects with chunks, in the S3 bucket) that the garbage collector has
-//! *condemned* (announced for deletion). A *reference* is a list of packs with all data of a record. A condemned pack
-//! is *saved* unless each record that needs it has an *alternative*: a reference without condemned packs.
+//! Tracks which path records still need condemned packs. A condemned pack is saved unless each record that needs it has
+//! an alternative.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,11 +1,7 @@
-//! Decides which *packs* (objects with chunks of NARs) in the S3 bucket are garbage or worth rewriting, and whether
-//! deleting them looks safe.
+//! Decides which packs in the bucket are garbage or worth rewriting, and whether deleting them looks safe.
 //!
-//! A *record* announces a store path. A member that uploads the path, a *keeper*, adds a *reference* to its journal in
-//! the bucket: the list of packs that the record needs. Each upload adds a reference, and any one of them is enough.
-//!
-//! A live record is *durable* once its data was verified in the bucket. A removed one *lingers*, since downloads may be
-//! running, and then is *dead*. Its state is *unknown* if this node has not received it yet, or cannot decrypt it.
+//! Each upload of a path record adds a reference, and any one of them is enough. Whether the record still needs its
+//! packs depends on its [`RecordLiveness`].
 
 use std::cmp::Reverse;
 use std::collections::HashSet;
@@ -294,7 +290,7 @@ impl RepackReason {
     }
 }
 
-/// The *tally* of one pack: which kinds of record need it, and how many of its bytes the live ones need.
+/// Which kinds of record need one pack, and how many of its bytes the live ones need.
 #[derive(Clone, Copy, Debug, Default)]
 struct PackTally {
     live_len: u64,
@@ -309,7 +305,7 @@ struct PackTally {
 /// The packs of the bucket, ascending.
 struct PackListing {
     listed: Vec<ListedPack>,
-    /// The index into `listed` of each referenced pack, by its number in the `PackReferenceIndex`. `None` if it is missing.
+    /// The index into `listed` of each referenced pack, by its number in the `PackReferenceIndex`. `None` if missing.
     indexes: Vec<Option<usize>>,
 }
 
@@ -335,7 +331,7 @@ impl PackListing {
         packs.filter(|pack| !unreliable.contains(pack)).count() == needs.len()
     }
 
-    /// Adds the *needs* of one record: its packs and the bytes used of each. A pack counts once, with its largest need.
+    /// Adds the packs that one record needs, and the bytes used of each. A pack counts once, with its largest need.
     fn add_needs(
         &self,
         tallies: &mut [PackTally],

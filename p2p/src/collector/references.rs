@@ -1,7 +1,5 @@
-//! Tells the S3 bucket's garbage collector which *packs* (objects with chunks) each path needs. A path is announced by
-//! a *record*, whose id is a *dot*, and which is *live* until removed or replaced. A *reference*, read from the
-//! bucket's *journals*, lists packs with all of a record's data. A record has several if its data was stored again.
-//! The collector first *condemns* a pack. If no live record turns out to need it, it is *doomed*, which is final.
+//! Indexes the journals' references, which tell the collector the packs that each path record needs. A record has
+//! several references if its data was stored again.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::hash::Hash;
@@ -85,7 +83,7 @@ impl PackReferenceIndex {
     }
 
     /// Finds the records that need a condemned pack and are not known to be dead. For each it lists those packs, and
-    /// its *alternatives*: its other references that name no condemned or doomed pack, and so could serve it instead.
+    /// its alternatives, which must name no condemned or doomed pack.
     pub(super) fn dependencies(
         &self,
         sets: &Condemnations,

@@ -1,7 +1,7 @@
-//! A state machine, without I/O, that makes uploaded paths *durable* (safely stored) in the S3 bucket. It writes their
-//! *references* (the *packs* of chunks that each path's record needs) to a *journal* in the bucket. Only then does it
-//! check that these packs exist and are not *condemned* (announced for deletion). The garbage collector condemns first
-//! and then looks for references, so one of the two always sees the other.
+//! A state machine, without I/O, that makes uploaded paths durable.
+//!
+//! It writes their references to the journal, and only then checks that the packs exist and are not condemned. The
+//! collector condemns first and then looks for references, so one of the two always sees the other.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +11,7 @@ use crate::collector::condemnation_reader::{BadCondemnation, CondemnationReader}
 use crate::ids::{NodeId, RecordId};
 use crate::journal::{Condemnations, PackReference};
 
-/// The state of a keeper (a member that writes the bucket) between two requests, while it makes paths durable.
+/// The state of a keeper between two requests, while it makes paths durable.
 ///
 /// After a failed request, drop the writer and start over, choosing packs again. Its references stay in the journal and
 /// may name packs that get deleted. That is harmless, since no record was declared durable through them.

@@ -1,4 +1,4 @@
-//! The chain of keys that encrypt the records of a private cache. Each rotation of the key starts a new *epoch*.
+//! The chain of keys that encrypt the records of a private cache.
 
 use std::fmt::{Debug, Formatter, Result as FmtResult};
 

@@ -1,6 +1,5 @@
-//! *Escrow*: the key that owns a cache is *sealed* (encrypted) to the cluster key, which administrators have, and
-//! stored in the cluster's logs as a [`KeyGrant`]. The cluster key can thus recover every cache after the loss of all
-//! nodes. A *genesis* is the record that founds a cache or a cluster. An *epoch* numbers the keys of a private cache.
+//! Seals a cache's owner key to the cluster key, in a [`KeyGrant`] that is stored in the logs. The cluster key can thus
+//! recover every cache after the loss of all nodes.
 
 use zeroize::Zeroizing;
 

@@ -1,5 +1,4 @@
-//! A node's keys to private caches, with which it *seals* (encrypts) and decrypts their records in the replicated logs.
-//! Each rotation of a cache's key starts a new *epoch*. The key of an epoch yields the keys of all earlier ones.
+//! A node's keys to private caches, with which it seals and unseals their records.
 
 use std::collections::BTreeMap;
 

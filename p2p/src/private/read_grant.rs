@@ -1,4 +1,4 @@
-//! Creates and opens *read grants*: signed records that give one member the key of a private cache, encrypted for it.
+//! Creates and opens the grants that give one member the key of a private cache.
 
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
@@ -11,8 +11,8 @@ use crate::private::EpochKey;
 use crate::record::{CacheGenesis, CacheRight, KeyGrant};
 use crate::signed::Signed;
 
-/// The plaintext of a grant: the key, and the *genesis* record that founded the cache. The cache's id is the hash of
-/// that record, which names the owner. So even a node that does not know the cache yet can check the grant's signature.
+/// The plaintext of a grant: the key, and the cache's genesis. The cache's id is the hash of the genesis, which names
+/// the owner. So even a node that does not know the cache yet can check the grant's signature.
 #[derive(Serialize, Deserialize)]
 pub(super) struct KeyGrantPlaintext {
     pub(super) genesis: CacheGenesis,
