@@ -6,7 +6,7 @@
 //!
 //! A [`PrefetchSession`] lives as long as a connection of its client, and its downloads end with it. Its [`plan`] has
 //! the paths that the client has looked up, in the expected order. Those that it never fetches are remembered in
-//! [`unfetched`]. They are *restored* to a plan when a later run of Nix, which has cached the narinfos, requests one.
+//! [`unfetched`]. They are restored to a plan when a later run of Nix, which has cached the narinfos, requests one.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -44,7 +44,7 @@ pub(crate) struct Prefetcher {
 }
 
 /// Identifies the connections of one Nix process. Processes that run at the same time may have the same key. `cache` is
-/// the cache's local id, and `own` tells whether this machine's Nix store may be a source for the client.
+/// the cache's local id, and `location` tells whether this machine's Nix store may be a source for the client.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub(crate) struct SessionKey {
     pub(crate) cache: u32,
@@ -193,7 +193,7 @@ impl PlanRunner {
     }
 
     /// Adds the paths of an earlier run to the plan. They are looked up again, since they may have been stored or
-    /// removed, and their sources may have changed. `Hidden` skips this machine's Nix store, which needs no prefetch.
+    /// removed, and their sources may have changed. `Local` skips this machine's Nix store, which needs no prefetch.
     async fn restore(self: Arc<Self>, cache: Arc<Cache>, mut hashes: Vec<StorePathHash>) {
         let store = self.resolver.downloads.store().clone();
         let name = cache.name.clone();
@@ -263,7 +263,7 @@ impl PlanRunner {
         if !self.resolver.downloads.has_space(&path.nar.spec()).await {
             return None;
         }
-        // If both the cluster's members and an upstream cache have the NAR, these two *sides* race to deliver it.
+        // If both the members and an upstream have the NAR, they race to deliver it.
         let sides = self.resolver.sides(&cache, &path, self.location).await;
         let mut plan = self.plan.lock();
         let planned = plan.find(&hash)?;

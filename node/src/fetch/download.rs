@@ -1,9 +1,9 @@
 //! Downloads the NARs that this node does not have, from any source.
 //!
-//! A *source* (members, the S3 bucket or an upstream cache) describes a NAR as a [`RemoteNar`]. All requests for it
-//! share one [`active`] download in the [`table`], and each has a [`DownloadHandle`]. A download has three steps:
+//! A source describes a NAR as a [`RemoteNar`]. All requests for it share one [`active`] download in the [`table`], and
+//! each has a [`DownloadHandle`]. A download has three steps:
 //!
-//! 1. The source's [`NarTransfer`](remote::NarTransfer) delivers parts ([`block`]s) to temporary files (the [`spool`]).
+//! 1. The source's [`NarTransfer`](remote::NarTransfer) delivers [`block`]s to the [`spool`].
 //! 2. [`verify`] checks the blocks. Clients read meanwhile, but a [`DownloadReader`](reader::DownloadReader) withholds
 //!    the end until the complete NAR is verified.
 //! 3. If `keep_as` names a cache and a path, the [`store_queue`] stores the NAR and [`publish`] adds its paths to their
@@ -74,12 +74,12 @@ pub(crate) struct Downloads {
     stop: CancellationToken,
 }
 
-/// The *generation*: a counter that changes whenever a download leaves the spool, and so may have reached the store.
+/// A counter that changes whenever a download leaves the spool, and so may have reached the store.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct SpoolGeneration(u64);
 
 impl Downloads {
-    /// Creates the downloads of a node. `spool_dir` should be on the file system of the store.
+    /// `spool_dir` should be on the file system of the store.
     pub(crate) fn new(store: Store, spool_dir: PathBuf) -> Arc<Self> {
         let storage = SharedBlockStorage::new(store, spool_dir);
         let stop = CancellationToken::new();

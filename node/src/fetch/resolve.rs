@@ -1,8 +1,8 @@
 //! Decides which [`PathSource`] supplies a path that this node does not have, for a narinfo, a NAR or a repair.
 //!
 //! [`PathResolver::sources`] defines the order. A narinfo is looked up in several sources at once, because Nix waits
-//! for every miss. For a NAR, the sources are tried one after the other. If a *public cache* such as cache.nixos.org
-//! has signed a path that members have too, the two *sides* [`race`](crate::fetch::source::race), and the faster delivers.
+//! for every miss. For a NAR, the sources are tried one after the other. If a public cache has signed a path that
+//! members have too, the two [`race`](crate::fetch::source::race), and the faster delivers.
 //!
 //! A lookup has three answers: found, absent, and not yet. Nix builds a path after a 404, so its request is held
 //! ([`hold`]) while a source that is known to have the path is out of reach, and while this node is busy.
@@ -72,7 +72,7 @@ impl ClusterSources {
     }
 }
 
-/// Where a client runs. This machine's Nix store is a source only for a `Remote` one, since a `Local` one has it already.
+/// Where a client runs. This machine's Nix store is a source only for a `Remote` one, since a `Local` one has it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum ClientLocation {
     Local,
@@ -84,8 +84,8 @@ struct RankedSource {
     source: Arc<dyn PathSource>,
     /// How long the earlier sources may look for a narinfo before this one is queried too.
     head_start: Duration,
-    /// True for the peers and the bucket. Both store the cache's own paths, as the same *frames* (compressed chunks),
-    /// so a narinfo from either is used at once. One from another source is used only if all earlier sources miss.
+    /// True for the peers and the bucket. Both store the cache's own paths, as the same frames, so a narinfo from
+    /// either is used at once. One from another source is used only if all earlier sources miss.
     has_cache_paths: bool,
 }
 
@@ -97,8 +97,8 @@ pub(crate) struct EarlyDownload {
 
 impl PathResolver {
     /// Returns the sources of a cache, best first: the sample paths that test Nix's setup, this machine's Nix store,
-    /// the peers, the cluster's S3 bucket, the Nix stores that members share, and the upstreams (external caches).
-    /// If `stores_lead` returns a head start for the Nix stores, they precede the peers.
+    /// the peers, the cluster's S3 bucket, the Nix stores that members share, and the upstreams. If `stores_lead`
+    /// returns a head start for the Nix stores, they precede the peers.
     async fn sources(
         &self,
         cache: &Cache,

@@ -9,10 +9,8 @@
 //! | [`nix_stores`] | by the filters of the members' Nix stores | not before the NAR is verified |
 //! | [`upstream`] | by a request to each upstream cache | as far as the upstream's signature |
 //!
-//! The *directory* indexes the paths that members have announced, a *manifest* lists a NAR's chunks, and a *filter*
-//! lists a store's paths compactly. [`resolve`](crate::fetch::resolve) orders the sources, and [`download`](crate::fetch::download)
-//! verifies, serves and keeps their NARs. In a [`race`], an upstream or one of the [`public_caches`] competes with the
-//! members. `cluster_path` and `chunks` fetch from peers and the bucket, and `deltas` decodes differences between NARs.
+//! [`resolve`](crate::fetch::resolve) orders the sources, and [`download`](crate::fetch::download) verifies, serves and
+//! keeps their NARs. In a [`race`], an upstream or one of the [`public_caches`] competes with the members.
 
 use std::sync::Arc;
 
@@ -70,7 +68,7 @@ pub(crate) struct NarQuery {
 }
 
 impl NarQuery {
-    /// Creates a query for a NAR in its compressed form (`.nar.zst`, one zstd frame for each chunk), whatever its path.
+    /// Creates a query for a NAR as `.nar.zst`, whatever its path.
     pub(crate) fn frames(cache: &Arc<Cache>, nar: NarHash) -> Self {
         Self {
             cache: Arc::clone(cache),

@@ -1,5 +1,5 @@
-//! Predicts which NARs one Nix client will request, and in which order, so that their downloads can be *started* ahead
-//! of the requests. Nix fetches a path only after its references. This module is pure: time is an argument.
+//! Predicts which NARs one Nix client will request, and in which order, so that their downloads can be started ahead of
+//! the requests. Nix fetches a path only after its references. This module is pure: time is an argument.
 
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::time::{Duration, Instant};

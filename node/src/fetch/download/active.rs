@@ -1,10 +1,8 @@
 //! One running download of a NAR: the state that its transfer, its readers and the task that stores it share.
 //!
-//! The NAR arrives in *blocks*, either in order, or as *chunks* in any order if its list of chunks (the [`ChunkMap`])
-//! is known. The *spool* buffers them on disk. A *pass-through* is a download that stays in a memory *window* and is
-//! not stored. Each user has a *handle* that keeps the download running. Readers may begin before the NAR's hash is
-//! verified. So that nobody receives a complete wrong NAR, some bytes are *withheld* until then: the NAR's last block
-//! (`NarEnd`), also the last block of each requested byte range (`RangeEnd`), or `Everything`.
+//! The NAR's blocks arrive in order, or as chunks in any order if its [`ChunkMap`] is known. Readers may begin before
+//! the NAR's hash is verified. So that nobody receives a complete wrong NAR, some bytes are withheld until then
+//! (`WithheldBytes`).
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -187,7 +185,7 @@ impl Download {
         self.chunk_map.get()
     }
 
-    /// Returns which *sections* (runs of consecutive chunks) have arrived, and so can be served to peers.
+    /// Returns which sections have arrived, and so can be served to peers.
     pub(crate) fn available_sections(&self) -> HeldSections {
         match &self.state.borrow().sections {
             Some(sections) if sections.is_full() => HeldSections::Complete,
@@ -203,7 +201,7 @@ impl Download {
         frame.transpose()
     }
 
-    /// Tells the transfer about a *requester*: a peer that downloads the same NAR, and so may have chunks of it.
+    /// Tells the transfer about a peer that downloads the same NAR, and so may have chunks of it.
     pub(crate) fn add_requester(&self, node: NodeId) {
         self.state
             .send_if_modified(|DownloadState { requesters, .. }| {

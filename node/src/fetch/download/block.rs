@@ -1,5 +1,4 @@
-//! The blocks of a NAR that is being downloaded, and their storage in memory, the spool (temporary files) or the store.
-//! A block is either *plain* (uncompressed) or a *frame*, which is one chunk of the NAR compressed with zstd.
+//! The blocks of a NAR that is being downloaded, and their storage in memory, the spool or the store.
 
 use std::cell::RefCell;
 use std::path::PathBuf;
@@ -20,13 +19,12 @@ use crate::fetch::download::spec::{DownloadSpec, NarEncoding};
 use crate::fetch::download::spool::{Spool, SpoolExtent};
 use crate::metrics::Origin;
 
-/// A part of a NAR that is no longer than a chunk. It is cheap to clone.
+/// A part of a NAR that is no longer than a chunk, either uncompressed (plain) or as a frame. It is cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Block {
     pub(crate) origin: Origin,
     pub(super) plain_len: u32,
     location: BlockLocation,
-    /// The encoding of the bytes at `location`.
     encoding: NarEncoding,
     /// The uncompressed bytes, while there is memory for them. They save reading and decoding the block again.
     cached: Option<Bytes>,

@@ -1,5 +1,5 @@
-//! The chunks of a NAR whose manifest is known, and their division into *sections*: runs of consecutive chunks, by
-//! which peers tell each other what they have. A `chunk: u32` is a position in the manifest.
+//! The chunks of a NAR whose manifest is known, and their division into sections. A `chunk: u32` is a position in the
+//! manifest.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use attic_store::ChunkId;
 use attic_store::manifest::{Manifest, ManifestEntry};
 use bytes::Bytes;
 
-/// The manifest (list of chunks) of a NAR that is being downloaded, with its encoded form and its layout in sections.
+/// The manifest of a NAR that is being downloaded, with its encoded form and its layout in sections.
 #[derive(Debug)]
 pub(crate) struct ChunkMap {
     pub(crate) manifest: Manifest,

@@ -1,5 +1,4 @@
-//! The errors with which the download of a NAR fails. They are cloned to every request that shares the download. The
-//! *announcement* is the metadata that the path was found with, and the *manifest* lists the NAR's chunks.
+//! The errors with which the download of a NAR fails. They are cloned to every request that shares the download.
 
 use std::io;
 use std::sync::Arc;
@@ -27,7 +26,6 @@ pub(crate) enum DownloadError {
     /// The node stops or has left its cluster, or no request needs the download any more.
     #[error("the download was cancelled")]
     Cancelled,
-    /// Reading or writing the *spool*, the temporary files that buffer downloads, has failed.
     #[error("use the spool")]
     Spool(#[source] Arc<io::Error>),
     #[error("store")]

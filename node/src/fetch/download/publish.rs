@@ -1,8 +1,7 @@
 //! Adds the path of a downloaded and stored NAR to its cache, and tells the cluster that this node has it.
 //!
-//! Members *announce* paths in records, which reach this node's `view` of the cluster by gossip. The `finder` can get a
-//! record sooner by querying a peer. The `planner` makes the stored paths follow the records, and so deletes a path
-//! that has none. A *version* of a path is that path with one particular NAR.
+//! Path records reach this node's `view` of the cluster by gossip. The `finder` can get a record sooner by querying a
+//! peer. The `planner` makes the stored paths follow the records, and so deletes a path that has none.
 
 use std::sync::Arc;
 
@@ -31,7 +30,7 @@ pub(crate) struct PathToPublish {
 pub(crate) enum PublicationKind {
     /// The path is new to the cache, so it is signed and announced. `PathArrival` tells where it came from.
     New(Publisher, PathArrival),
-    /// The cluster has a record of the path, and this node becomes one more holder (a node that has the NAR).
+    /// The cluster has a record of the path, and this node becomes one more holder.
     Replica {
         record: Arc<PathRecord>,
         /// The time of the path's last use. A copy in the background does not count as a use.

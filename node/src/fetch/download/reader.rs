@@ -1,8 +1,7 @@
 //! Reads a NAR while it is downloaded.
 //!
 //! The end of a NAR is withheld until the NAR is verified. So whatever the source, a client that receives a complete
-//! NAR has the signed bytes. The source chooses what else waits, with [`WithheldBytes`]: nothing (`NarEnd`), the end of
-//! each requested range (`RangeEnd`), or all bytes.
+//! NAR has the signed bytes. The source chooses what else waits, with [`WithheldBytes`].
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -20,8 +19,8 @@ use crate::fetch::download::state::DownloadState;
 use crate::metrics::Origin;
 use crate::sys::task::blocking;
 
-/// Reads a range of a NAR for one client or peer. A slow reader's backlog stays in temporary files, or slows down a
-/// *pass-through*, which is a download that stays in memory and is not stored.
+/// Reads a range of a NAR for one client or peer. A slow reader's backlog stays in the spool, or slows down a
+/// pass-through.
 pub(crate) struct DownloadReader {
     handle: DownloadHandle,
     id: u64,
@@ -34,7 +33,7 @@ pub(crate) struct DownloadReader {
 }
 
 impl DownloadReader {
-    /// Creates a reader. `range` is clipped to the NAR, and becomes empty if the source does not have this encoding.
+    /// `range` is clipped to the NAR, and becomes empty if the source does not have this encoding.
     pub(crate) fn new(handle: DownloadHandle, encoding: NarEncoding, range: Range<u64>) -> Self {
         let len = handle.spec.len(encoding).unwrap_or(0);
         let range = range.start.min(len)..range.end.min(len);

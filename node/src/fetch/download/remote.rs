@@ -1,5 +1,4 @@
-//! The traits that a *source* (other members, the S3 bucket or an upstream cache) implements so that its NARs can be
-//! downloaded. A NAR may arrive as zstd *frames*, one for each chunk that its *manifest* lists.
+//! The traits that a source implements so that its NARs can be downloaded.
 
 use std::sync::Arc;
 

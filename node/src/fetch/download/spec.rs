@@ -1,5 +1,4 @@
-//! The description of a download: what a *source* (other members, the S3 bucket or an upstream cache) states about a
-//! NAR before it is fetched. Each user of a download has a *handle*, which keeps it running.
+//! The description of a download: what a source states about a NAR before it is fetched.
 
 use std::time::Duration;
 
@@ -51,7 +50,7 @@ pub(crate) struct DownloadKey {
     pub(crate) cache: Option<CacheId>,
     /// The local id of the private cache that an upstream supplies the bytes for. No other cache shares that download.
     pub(crate) private_cache: Option<u32>,
-    /// The id of the NAR's list of chunks, if it is fetched in chunks.
+    /// The NAR's manifest, if it is fetched in chunks.
     pub(crate) manifest: Option<ManifestId>,
 }
 

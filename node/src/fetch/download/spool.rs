@@ -1,4 +1,4 @@
-//! The *spool* buffers the parts (*blocks*) of downloads on disk until their NAR is stored or served.
+//! The *spool* buffers the blocks of downloads on disk until their NAR is stored or served.
 //!
 //! Blocks are appended to files without a name. A file disappears with its last block, or with the process, so nothing
 //! needs to be cleaned up. Small NARs share files.

@@ -1,7 +1,7 @@
-//! The progress of one download of a NAR, which arrives in parts called *blocks*. This module does no I/O.
+//! The progress of one download of a NAR. This module does no I/O.
 //!
-//! Each user has a *handle* that keeps the download running, and may open a *reader*. Blocks are either appended in
-//! order, or are the chunks that a *manifest* lists. Offsets exist in two encodings: plain, and as zstd frames.
+//! Blocks are either appended in order, or are the chunks of a manifest. Offsets exist in two encodings: plain, and as
+//! frames.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -17,15 +17,14 @@ use crate::fetch::download::spec::{DownloadPurpose, NarEncoding, WithheldBytes};
 /// The mutable state of a download, which `Download` shares through a watch channel.
 ///
 /// The slots are in the order of the NAR. Blocks may arrive in any order, but are checked and released from the front.
-/// A *pass-through* is a download that is not stored, so releasing a block discards it. Otherwise it stays on disk.
+/// A pass-through discards a released block, and any other download keeps it on disk.
 pub(super) struct DownloadState {
     slots: Vec<BlockSlot>,
-    /// The sections (runs of chunks) that have arrived completely, once the manifest is known.
+    /// The sections that have arrived completely, once the manifest is known.
     pub(super) sections: Option<SectionSet>,
     is_pass_through: bool,
-    /// The bytes that no reader gets before the NAR is verified.
     pub(super) withheld: WithheldBytes,
-    /// Whether readers may begin, because every block has arrived or has a *source* (a peer or server that sends it).
+    /// Whether readers may begin, because every block has arrived or has a source.
     pub(super) is_available: bool,
     /// Whether a source is sending chunks, even if for another download. This one is then not stalled, only waiting.
     pub(super) is_queued: bool,

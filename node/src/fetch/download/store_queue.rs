@@ -1,10 +1,8 @@
 //! Puts downloaded and verified NARs into the store.
 //!
-//! A NAR arrives as a plain stream, or as chunks that are each a zstd *frame*. Frames are stored as they came if
+//! A NAR arrives as a plain stream, or as frames. Frames are stored as they came if
 //! [their source is trusted](RemoteNar::has_trusted_frames). The rest is compressed here, which costs processor time.
-//!
 //! So storing pauses while clients read downloads, unless a caller waits for it (`is_urgent`) or the queue grows long.
-//! A *block* is a received part of a NAR, a *manifest* lists its chunks, and a *lease* keeps them from being collected.
 
 use std::collections::HashSet;
 use std::io::{self, Read};
@@ -124,7 +122,7 @@ impl StoreTask {
         Ok(())
     }
 
-    /// Compares the NAR with its hash, and returns its listing (the index of its files), which the store keeps with it.
+    /// Compares the NAR with its hash, and returns its listing, which the store keeps with it.
     fn verify_hash(&self) -> Result<Option<NarListing>, DownloadError> {
         let mut hasher = NarHasher::new(&self.download);
         let blocks = self.download.state.borrow().all_blocks();

@@ -1,6 +1,5 @@
-//! The table of a node's running NAR downloads, with their limits and statistics. A download begins with its
-//! *transfer*, which fetches the bytes. They then wait in the *spool* (temporary files) until the NAR is stored and its
-//! paths are *published*, that is, added to their caches.
+//! The table of a node's running NAR downloads, with their limits and statistics. A download outlasts its transfer: the
+//! bytes wait in the spool until the NAR is stored and its paths are published.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -13,7 +12,7 @@ use crate::metrics::Origin;
 
 /// Finds running downloads by key, and enforces the limits on transfers. `Downloads` keeps it behind one lock.
 ///
-/// A pass-through (a download that is not stored) counts as a transfer but has no entry, so nobody can join it.
+/// A pass-through counts as a transfer but has no entry, so nobody can join it.
 #[derive(Default)]
 pub(super) struct DownloadTable {
     /// The downloads in the spool, until they are published, have failed or are abandoned.

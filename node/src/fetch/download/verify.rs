@@ -1,8 +1,8 @@
-//! Runs the transfer that fetches a NAR, and hashes and parses its parts (*blocks*) as they arrive.
+//! Runs the transfer that fetches a NAR, and hashes and parses its blocks as they arrive.
 //!
-//! A NAR is [vouched for](RemoteNar::is_vouched_for) if a writer of its cache has signed its *manifest*, the list of
-//! its chunks' hashes. Hashing is then postponed until it is stored, because the transfer checks each chunk against the
-//! manifest, and Nix computes the NAR's hash itself.
+//! A NAR is [vouched for](RemoteNar::is_vouched_for) if a writer of its cache has signed its manifest. Hashing is then
+//! postponed until it is stored, because the transfer checks each chunk against the manifest, and Nix computes the
+//! NAR's hash itself.
 
 use std::sync::Arc;
 
@@ -20,7 +20,7 @@ use crate::sys::task::blocking;
 
 /// The check that a downloaded NAR has passed.
 pub(super) enum PassedNarCheck {
-    /// The hash is right. The listing (index of files) is present if the store needs it and the NAR is well-formed.
+    /// The hash is right. The listing is present if the store needs it and the NAR is well-formed.
     ByHash(Option<NarListing>),
     /// Each chunk matches the manifest. That suffices for readers, but the store, shared by all caches, needs the hash.
     ByManifest,

@@ -1,5 +1,4 @@
-//! Lets the resolver and its callers treat a download from one source and a *race* alike. In a race, two *sides*
-//! compete to deliver one NAR: the cluster's members, and an external cache such as cache.nixos.org.
+//! Lets the resolver and its callers treat a download from one source and a race alike.
 
 use std::sync::Arc;
 
@@ -17,7 +16,7 @@ use crate::fetch::source::race::running::DownloadRace;
 use crate::fetch::source::race::sides::RaceSides;
 use crate::metrics::Origin;
 
-/// Keeps a prefetch running: the download of a NAR that its client is expected to request soon.
+/// Keeps a prefetch running.
 pub(crate) enum PrefetchHandle {
     Single(DownloadHandle),
     Race(DownloadRace),

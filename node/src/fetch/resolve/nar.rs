@@ -143,8 +143,8 @@ where
         }
     }
 
-    /// Returns whether a prefetched download has the requested encoding. A race is also refused if the path is *barred*
-    /// (removed, quarantined or private), since the public cache would deliver it regardless.
+    /// Returns whether a prefetched download has the requested encoding. A race is also refused if the path is removed,
+    /// quarantined or private, since the public cache would deliver it regardless.
     async fn may_use(&self, prefetched: &EarlyDownload) -> bool {
         let query = self.query;
         match (&prefetched.download, self.resolver.cluster.get()) {

@@ -1,7 +1,7 @@
 //! The cluster's S3 bucket as a source of paths.
 //!
-//! **Trust**: as with [`peers`](crate::fetch::source::peers), each chunk must match the signed *manifest* (list of chunks).
-//! But a wrong chunk causes no ban: another copy is read, and its *pack* (the object that contains it) is checked.
+//! **Trust**: as with [`peers`](crate::fetch::source::peers), each chunk must match the signed manifest. But a wrong
+//! chunk causes no ban: another copy is read, and its pack is checked.
 //!
 //! **Limits**: a lookup reads the local index of the bucket, and after a miss waits at most `mesh.deadline` for a
 //! refresh. An unreachable bucket gets no requests. Requests are billed, so a download takes from the bucket only the
@@ -10,8 +10,8 @@
 //! The bucket has no transfer of its own. It joins the peers' transfer as one more holder,
 //! [`BUCKET`](crate::cluster::exchange::bucket::BUCKET), which replies to the same requests from its packs.
 //!
-//! A node that has no bucket, cannot reach it or has not indexed it uses a *delegate*: a member that reads the bucket
-//! for it. It does so only for a path that a member has announced, so an ordinary miss costs no request.
+//! A node that has no bucket, cannot reach it or has not indexed it reads it through a member, its delegate. It does so
+//! only for a path that a member has announced, so an ordinary miss costs no request.
 
 use std::sync::Arc;
 

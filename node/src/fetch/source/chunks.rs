@@ -1,11 +1,11 @@
-//! Fetches the chunks of a NAR that a member has *announced* in a signed record, from peers and from the bucket.
+//! Fetches the chunks of an announced NAR from peers and from the bucket.
 //!
-//! A transfer gets the NAR's *manifest* (list of chunks), and lets the [`scheduler`] request the chunks. It reuses
-//! local ones only if that cannot leak a private cache's data ([`provenance`](crate::cluster::directory::provenance)).
+//! A transfer gets the NAR's manifest, and lets the [`scheduler`] request the chunks. It reuses local ones only if that
+//! cannot leak a private cache's data ([`provenance`](crate::cluster::directory::provenance)).
 //!
-//! Nodes that download the same NAR exchange chunks. They find each other through the *holders*, which have the NAR: a
-//! holder's reply lists the other requesters, this node queries them, and they query it back. This needs no broadcast
-//! or expiry, and only a NAR's readers can see which nodes fetch it.
+//! Nodes that download the same NAR exchange chunks. They find each other through the holders: a holder's reply lists
+//! the other requesters, this node queries them, and they query it back. This needs no broadcast or expiry, and only a
+//! NAR's readers can see which nodes fetch it.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,5 +1,4 @@
-//! Turns a *path record*, a member's signed announcement of a path, into a NAR to download from peers or the bucket.
-//! A *holder* is a member that stores the NAR, a *frame* is a compressed chunk, and the *spool* is temporary storage.
+//! Turns a path record into a NAR to download from peers or the bucket.
 
 use std::sync::Arc;
 
@@ -32,7 +31,7 @@ pub(crate) struct ClusterPathFetcher {
     pub(crate) planner: Arc<PathPlanner>,
     pub(crate) finder: Arc<PathFinder>,
     /// Decides which caches are entitled to a NAR's bytes, so that shared chunks cannot leak private data. It also
-    /// tells whether a record's author is trusted for all caches, and whether a signer has *vouched* for its chunks.
+    /// tells whether a record's author is trusted for all caches, and whether a signer has vouched for its chunks.
     pub(crate) provenance: Arc<NarProvenance>,
     pub(crate) context: ClusterContext,
     /// Limits the copies that members have requested from this node. Each keeps its permit until it is stored.

@@ -1,4 +1,4 @@
-//! Decodes *deltas*: parts of a NAR that a member sends as differences from a *base*, a similar NAR that this node has.
+//! Decodes the deltas that members send.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

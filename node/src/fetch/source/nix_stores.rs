@@ -1,5 +1,5 @@
-//! Finds and fetches paths in the Nix stores that other members share. Such a member is a *sharer*. Its *offer*
-//! consists of *filters*, which list its paths compactly but may have false positives.
+//! Finds and fetches paths in the Nix stores that other members share. Such a member is a *sharer*, and its offer
+//! consists of filters, which may have false positives.
 //!
 //! **Trust**: a path needs a trusted signature (see [`nix_store`](crate::nix_store)). Its bytes can be verified only as
 //! a whole, by the NAR's hash. Up to [`VERIFIED_FIRST_MAX`], this node does that before it serves the first byte,
@@ -8,7 +8,7 @@
 //!
 //! **Limits**: a member announces that its offer has changed, and the others fetch its filters. A lookup queries at
 //! most [`MEMBERS_MAX`] members whose filter has the path. NARs are kept only with `nix-store.keep-copies`, and this
-//! source is off without `nix-store.take`. A member is *silent* while a reply is overdue, and lookups then skip it.
+//! source is off without `nix-store.take`. Lookups skip a member while its reply is overdue.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -73,8 +73,8 @@ pub(crate) struct NixStoreSource {
     members: Mutex<BTreeMap<NodeId, Arc<MemberStore>>>,
     /// Ends when the members' offers have been fetched for the first time, or the deadline for that has passed.
     sync: StartupSync,
-    /// Counts the overdue parts of NARs from all members. While there are any, this node's own network may be
-    /// saturated, so the links wait longer before they consider a member silent.
+    /// Counts the overdue pieces from all members. While there are any, this node's own network may be saturated, so
+    /// the links wait longer before they consider a member silent.
     late_pieces: Arc<AtomicUsize>,
     offers: Mutex<ExpiringMap<StorePathHash, ConfirmedOffer>>,
 }
@@ -484,7 +484,7 @@ impl RemoteNar for NixStoreNar {
     }
 
     /// Describes how a kept NAR enters the cache. Returns `None` if the path must not be taken from Nix stores, such as
-    /// after a quarantine (its removal as bad).
+    /// after a quarantine.
     fn publication(&self) -> BoxFuture<'_, Option<PathToPublish>> {
         let view = self.context.view.clone();
         let id = self.id;

@@ -1,7 +1,7 @@
 //! This machine's Nix store as a source of paths, for clients that use another store: containers and virtual machines.
 //!
-//! **Trust**: clients get only the paths that this machine shares with members (*offers*), and each is checked against
-//! its NarHash first. A damaged path is a miss, so the next source supplies it.
+//! **Trust**: clients get only the paths that this machine offers to members, and each is checked against its NarHash
+//! first. A damaged path is a miss, so the next source supplies it.
 //!
 //! **Limits**: NARs are only served, and never copied into the node's own store.
 
@@ -90,7 +90,6 @@ struct OwnStoreNar {
 }
 
 impl RemoteNar for OwnStoreNar {
-    /// The NAR has no compressed `file`, is not stored (`keep_as`), and stops with its last client (`linger`).
     fn spec(&self) -> DownloadSpec {
         DownloadSpec {
             key: DownloadKey::new(Origin::Local, self.info.nar_hash),
@@ -147,7 +146,7 @@ impl NarTransfer for OwnStoreTransfer {
 }
 
 impl OwnStoreTransfer {
-    /// Reads one piece (512 KiB) of the NAR, which blocks. Returns `None` while other threads are busy checking paths.
+    /// Reads one piece of the NAR, which blocks. Returns `None` while other threads are busy checking paths.
     fn read_piece(&self, number: u64, download: &Download) -> Result<Option<Block>, DownloadError> {
         let nix_store = &self.nar.local.nix_store;
         let plain = match nix_store.check(&self.nar.info, self.check) {

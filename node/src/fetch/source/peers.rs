@@ -1,10 +1,9 @@
 //! The caches of the other members, as a source of paths.
 //!
-//! Members announce their paths in *records*. A *holder* is a member that stores a NAR. In a large cluster, a node is
-//! not connected to every member, and dials holders on demand.
+//! In a large cluster, a node is not connected to every member, and dials holders on demand.
 //!
-//! **Trust**: a path's record must be signed by a key of its cache. The record names the NAR's manifest (its list of
-//! chunks), and every chunk is checked against that as it arrives. A peer that sends a wrong chunk is banned.
+//! **Trust**: a path's record must be signed by a key of its cache. The record names the NAR's manifest, and every
+//! chunk is checked against that as it arrives. A peer that sends a wrong chunk is banned.
 //!
 //! **Limits**: a lookup takes at most `mesh.deadline`, and as long again if it has to dial a holder. The NAR comes from
 //! all connected holders at once ([`chunks`](crate::fetch::source::chunks)).
@@ -35,7 +34,7 @@ pub(crate) struct PeerSource {
 }
 
 impl PeerSource {
-    /// Connects to a holder of any of a path's `versions` (records with different NARs).
+    /// Connects to a holder of any of a path's `versions`.
     async fn reach_holder(&self, versions: &[PathRecord]) {
         let holders: Vec<_> = versions
             .iter()

@@ -1,8 +1,8 @@
-//! The public caches that this machine's Nix uses, such as cache.nixos.org.
+//! The *public caches*: the substituters that this machine's Nix uses, such as cache.nixos.org.
 //!
-//! They come from nix.conf, whereas *upstreams* are configured for the node. They are read alike, but a public cache
-//! only in a [`race`](crate::fetch::source::race), where it and the members compete to deliver a NAR, and its NARs are never
-//! stored. A key belongs to the substituter after whose host it is named, as `cache.nixos.org-1` is.
+//! They come from nix.conf, whereas upstreams are configured for the node. They are read alike, but a public cache only
+//! in a [`race`](crate::fetch::source::race), and its NARs are never stored. A key belongs to the substituter after
+//! whose host it is named, as `cache.nixos.org-1` is.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -19,13 +19,14 @@ use crate::fetch::source::upstream::UpstreamSource;
 use crate::local_node::LocalNode;
 use crate::sys::task::blocking;
 
-/// Finds the public cache that has signed a path, for the `RaceSourceFinder`. It returns only caches that Nix itself uses.
+/// Finds the public cache that has signed a path, for the `RaceSourceFinder`. It returns only caches that Nix itself
+/// uses.
 pub(super) struct PublicCacheFinder {
     local: Arc<LocalNode>,
     upstreams: Arc<UpstreamSource>,
     /// The trusted public keys. The list is empty if public caches are turned off.
     keys: Vec<Arc<PublicKey>>,
-    /// The public caches that are in use, by URL and by the local id (`serial`) of the cache that they fetch for.
+    /// The public caches that are in use, by URL and by the local id of the cache that they fetch for.
     opened: Mutex<HashMap<(Url, u32), Arc<UpstreamSource>>>,
 }
 

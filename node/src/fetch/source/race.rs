@@ -1,10 +1,9 @@
-//! Lets two *sides* race for a NAR: the members or the cluster's S3 bucket on one side, and on the other the external
-//! cache that has signed the path. That is an *upstream*, which is configured for the node, or a [public
-//! cache](crate::fetch::source::public_caches) from this machine's nix.conf. The faster side delivers.
+//! Lets two *sides* race for a NAR: the members or the cluster's S3 bucket on one side, and on the other the upstream
+//! or [public cache](crate::fetch::source::public_caches) that has signed the path. The faster side delivers.
 //!
 //! [`sides`] describes both, and [`choice`] measures them and decides. [`running`] follows that decision with a
 //! download for each side, which [`reader`] and [`splice`] join into one response. This works only for the uncompressed
-//! NAR, because the sides compress differently. A *holder* is a member that has the NAR; its *tier* is its distance.
+//! NAR, because the sides compress differently.
 //!
 //! A public cache learns of a path only if its key has signed the path, and only when it is to deliver the NAR.
 
@@ -55,7 +54,7 @@ pub(crate) struct RaceSourceFinder {
     served: Mutex<ExpiringMap<ServedNarinfoKey, Vec<Arc<PublicKey>>>>,
 }
 
-/// The local id (`serial`) of a cache, a path, and the hash of its NAR.
+/// The local id of a cache, a path, and the hash of its NAR.
 type ServedNarinfoKey = (u32, StorePathHash, NarHash);
 
 /// The URL of a public cache (`None` for the configured upstreams), and the distance of the members that it races.
@@ -258,7 +257,7 @@ impl RaceSourceFinder {
     }
 }
 
-/// Returns whether the path is removed from the cache, or *quarantined* (removed as bad). This blocks the thread.
+/// Returns whether the path is removed from the cache, or quarantined. This blocks the thread.
 fn is_withdrawn(finder: &PathFinder, cache: CacheId, hash: &StorePathHash) -> bool {
     finder.is_hidden(cache, hash) || is_barred_from_stores(&finder.context.view, cache, hash)
 }

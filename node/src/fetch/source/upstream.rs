@@ -1,12 +1,11 @@
 //! External binary caches, such as cache.nixos.org, as a source of paths.
 //!
-//! An *upstream* is configured for the node's caches, which keep the paths that they fetch from it. A *public cache* is
-//! only a substituter of this machine's Nix, and its NARs are not kept. If other members have a path that such a cache
-//! has signed, the node runs a *race* between them and that cache, and the faster source delivers the NAR.
+//! The node's caches keep the paths that they fetch from an upstream. The NARs of a public cache are not kept. If other
+//! members have a path that such a cache has signed, they race against it.
 //!
 //! **Trust**: a [`narinfo`] must be signed by a key that is configured for its upstream, and is served with its
-//! original signatures. A [`transfer`] serves the upstream's bytes as they arrive. Bytes from a [`delegate`], a member
-//! that fetches a NAR once for its local network, are withheld until the NAR is verified.
+//! original signatures. A [`transfer`] serves the upstream's bytes as they arrive. Bytes from a [`delegate`] are
+//! withheld until the NAR is verified.
 //!
 //! **Limits**: a [`lookup`] takes at most `pull-through.deadline`, and a failing [`server`] is paused ([`health`]). At
 //! most `pull-through.downloads-max` NARs are read at once ([`permits`]), with [`failover`] between upstreams. Narinfos

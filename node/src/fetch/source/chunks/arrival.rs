@@ -1,5 +1,4 @@
-//! Checks the *frames* (compressed chunks) that peers and the bucket send against the manifest, the NAR's list of
-//! chunks. A frame may arrive as a *delta*: its difference from the `base`, a similar NAR that this node has.
+//! Checks the frames and deltas that peers and the bucket send against the NAR's manifest.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -29,8 +28,8 @@ pub(super) struct UncheckedFrame {
     pub(super) frame: ReceivedFrame,
 }
 
-/// Passes the valid frames to the download, and returns the scheduler's events for all frames. `delegates` are members
-/// that read the bucket for this node, so their frames count as the bucket's. A tiny NAR is not worth another thread.
+/// Passes the valid frames to the download, and returns the scheduler's events for all frames. Frames from `delegates`
+/// count as the bucket's. A tiny NAR is not worth another thread.
 pub(super) async fn verify_frames(
     download: Arc<Download>,
     map: Arc<ChunkMap>,

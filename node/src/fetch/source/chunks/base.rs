@@ -1,5 +1,4 @@
-//! Lets a chunk transfer receive deltas. The *base* is a similar NAR that this node already has, and a peer may send a
-//! chunk as a delta against a *region* (byte range) of it.
+//! Lets a chunk transfer receive deltas against regions of a base that this node already has.
 
 use attic_p2p::ids::NodeId;
 use attic_p2p::wire::{ChunkRange, DeltaBaseOffer, REGIONS_MAX};
@@ -18,7 +17,7 @@ pub(super) struct ChunkDeltaBase {
 }
 
 impl ChunkDeltaBase {
-    /// Chooses a region for each chunk in the new NAR's manifest (list of chunks). This blocks the thread.
+    /// Chooses a region for each chunk in the new NAR's manifest. This blocks the thread.
     pub(super) fn new(decoder: DeltaDecoder, map: &ChunkMap) -> Self {
         let regions = decoder.base.regions(map.manifest.chunks());
         Self { decoder, regions }

@@ -19,11 +19,10 @@ pub(super) struct ChunkTransferContext {
     /// Sends requests to peers, and tracks their speed and bans.
     pub(super) exchange: ChunkExchange,
     pub(super) bucket: Option<Arc<BucketChunkSource>>,
-    /// Tells which peers have a NAR.
     pub(super) holders: Arc<dyn HolderLookup>,
-    /// The holders (peers that have a NAR) from which many nearby nodes have lately fetched at once.
+    /// The holders from which many nearby nodes have lately fetched at once.
     pub(super) crowded_holders: CrowdedHolders,
-    /// Tells this node's chunk server which sections (runs of chunks) a transfer has or is fetching.
+    /// Tells this node's chunk server which sections a transfer has or is fetching.
     pub(super) progress: mpsc::Sender<provider::ProviderEvent>,
     /// Wakes a transfer that has no open request, when a peer may have capacity for one.
     pub(super) capacity_freed: Notify,

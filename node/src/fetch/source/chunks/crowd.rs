@@ -1,8 +1,8 @@
-//! Remembers the *holders* (peers that have a NAR) that serve a *crowd*: many nodes that fetch the same NAR at once.
+//! Remembers the holders from which many nodes have lately fetched the same NAR at once.
 //!
-//! The nodes of a crowd divide the sections (runs of chunks) of a large NAR among themselves, to spare the holder. A
-//! small NAR is already on its way before they have found each other. So for small NARs, a holder that lately had a
-//! crowd counts as far: this node first queries its neighbours, and waits to hear which sections they intend to fetch.
+//! The nodes of such a crowd divide the sections of a large NAR among themselves, to spare the holder. A small NAR is
+//! already on its way before they have found each other. So for small NARs, a holder that lately had a crowd counts as
+//! far: this node first queries its neighbours, and waits to hear which sections they intend to fetch.
 
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -26,7 +26,7 @@ impl CrowdedHolders {
         self.0.lock().insert(holder, (), 1, Instant::now());
     }
 
-    /// For a small NAR, changes the tier (distance) of crowded holders from `Lan` (wired) to `Crowded`, which is far.
+    /// For a small NAR, changes the tier of crowded holders from `Lan` to `Crowded`, which is far.
     pub(super) fn adjust_tiers(&self, nar: &AnnouncedNar, holders: &mut [(NodeId, SourceTier)]) {
         let (_, len) = nar.file;
         if !SMALL_LEN.contains(&len) {
@@ -41,7 +41,7 @@ impl CrowdedHolders {
     }
 }
 
-/// The compressed length of a *small* NAR. For a shorter NAR, querying the neighbours costs much of what it saves.
+/// The compressed length of a small NAR. For a shorter NAR, querying the neighbours costs much of what it saves.
 pub(super) const SMALL_LEN: Range<u64> = 32 << 10..4 << 20;
 const CROWDED_FOR: Duration = Duration::from_secs(5);
 const CROWDED_MAX: usize = 64;

@@ -1,7 +1,6 @@
-//! Tells a chunk transfer which peers have a NAR (its *holders*) or parts of it, and which local data it may reuse. A
-//! *tier* is a source's distance. The order is `Lan` (wired), `Crowded` (wired, but serving many nodes), `Wireless`,
-//! `Site` (direct, but not near), `Wan` (relayed), `Origin` (the bucket) and `Paused` (a member that serves only as a
-//! last resort). All but `Lan` and `Origin` count as *far*.
+//! Tells a chunk transfer which peers have a NAR or parts of it, and which local data it may reuse.
+//!
+//! A source counts as *far* unless its tier is `Lan` or `Origin`.
 
 use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
@@ -65,7 +64,7 @@ pub(crate) trait HolderLookup: Send + Sync + 'static {
     /// Copies the `chunks` that this machine's Nix store has into the node's store, where `lease` keeps them. Blocks.
     fn seed(&self, _nar: &AnnouncedNar, _lease: &Lease, _chunks: &[ChunkId]) {}
 
-    /// Finds an older version of the NAR that this node and one of `peers` have, so that only differences are sent.
+    /// Finds a base that this node and one of `peers` have.
     fn find_delta_base(
         self: Arc<Self>,
         _nar: AnnouncedNar,
@@ -79,7 +78,7 @@ pub(crate) trait HolderLookup: Send + Sync + 'static {
     fn changes(&self) -> EventSubscription;
 }
 
-/// Looks up the holders of a NAR in the cluster's directory, the index of what the members have announced.
+/// Looks up the holders of a NAR in the cluster's directory.
 pub(crate) struct ClusterHolders {
     pub(crate) local: Arc<LocalNode>,
     pub(crate) context: ClusterContext,

@@ -1,4 +1,4 @@
-//! Reassembles a NAR's manifest (its list of chunks) from the parts that a peer sends. This module does no I/O.
+//! Reassembles a NAR's manifest from the parts that a peer sends. This module does no I/O.
 
 use attic_p2p::ids::ManifestId;
 use attic_p2p::wire::{MANIFEST_LEN_MAX, NarLayout};
@@ -85,7 +85,7 @@ fn len_max(announced: &AnnouncedNar) -> usize {
 }
 
 /// This is half the minimum chunk length of any chunking, because a manifest lists the chunks of both the NAR and its
-/// listing (the `.ls` index of its files), which is at most slightly longer.
+/// listing, which is at most slightly longer.
 const CHUNK_LEN_MEAN_MIN: u64 = 8 << 10;
 /// This allows for headers and short final chunks.
 const CHUNKS_EXTRA: u64 = 16;

@@ -1,4 +1,4 @@
-//! Decides when to request a NAR's manifest (list of chunks) from one more peer, and when to give up.
+//! Decides when to request a NAR's manifest from one more peer, and when to give up.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,7 +1,7 @@
 //! The state of one peer, or of the bucket, in the transfer of one NAR.
 //!
-//! The transfer queries each peer for the sections (runs of chunks) that it has. The reply goes to the *scheduler*,
-//! which assigns chunks to sources at once. So a far peer's reply is held back a little, in favour of nearer peers.
+//! The transfer queries each peer for the sections that it has. The reply goes to the scheduler, which assigns chunks
+//! to sources at once. So a far peer's reply is delayed a little, in favour of nearer peers.
 //!
 //! The query stays open for updates, and a `TransferPeer` lasts as long as it does. A peer has *stalled* if its link
 //! has delivered next to nothing, for any download, within a timeout that begins with the query.
@@ -18,9 +18,8 @@ use tokio::time::Instant;
 use crate::cluster::exchange::link::PendingCall;
 
 pub(super) struct TransferPeer {
-    /// The peer's distance, where less is nearer. All tiers are *far* but `Lan` (wired) and `Origin` (the bucket).
     pub(super) tier: SourceTier,
-    /// Whether the peer is a *holder*: one that is known to have the complete NAR.
+    /// Whether the peer is known to have the complete NAR.
     pub(super) is_holder: bool,
     /// Whether the peer is known to download the NAR.
     is_downloader: bool,
@@ -32,8 +31,8 @@ pub(super) struct TransferPeer {
     /// Whether the peer could not send a chunk of those sections.
     pub(super) has_lost_chunk: bool,
     scheduler_sync: SchedulerSyncState,
-    /// The peer's *intent*: the sections that it fetches from a far source, so that this node can get them from it
-    /// instead. They are kept here until the scheduler is told.
+    /// The sections that the peer fetches from a far source, so that this node can get them from it instead. They are
+    /// kept here until the scheduler is told.
     intent: Option<Vec<u32>>,
     link: PeerLink,
     queried_at: Instant,
@@ -203,8 +202,8 @@ impl TransferPeer {
         )
     }
 
-    /// Returns a sort key. The manifest (list of chunks) is first requested from the peer with the lowest key: one that
-    /// reports chunks, preferably not the bucket, whose requests are billed, and then the nearest known holder.
+    /// Returns a sort key. The manifest is first requested from the peer with the lowest key: one that reports chunks,
+    /// preferably not the bucket, whose requests are billed, and then the nearest known holder.
     pub(super) fn manifest_rank(&self) -> impl Ord + use<> {
         let has_chunks = self.has_chunks();
         let is_guess = !has_chunks && !self.is_holder;

@@ -1,6 +1,5 @@
-//! Drives the [`FetchScheduler`] state machine, which assigns chunks to peers, and sends its requests. A *reader* is a
-//! client that receives the NAR, a *pass-through* is a download that is not stored, and a *frame* is a compressed
-//! chunk. The *transfer* owns this scheduler: it finds the peers, and verifies the frames.
+//! Drives the [`FetchScheduler`] state machine, which assigns chunks to peers, and sends its requests. The transfer
+//! that owns this scheduler finds the peers, and verifies the frames.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -29,7 +28,7 @@ pub(super) struct ChunkScheduler {
     download: Arc<Download>,
     object: ChunkedNarId,
     pub(super) map: Arc<ChunkMap>,
-    /// A similar local NAR. Peers on slow links send only their chunks' differences from it.
+    /// Peers on slow links send deltas against this base.
     pub(super) base: Option<Arc<ChunkDeltaBase>>,
     context: Arc<ChunkTransferContext>,
     reply_sender: ReplySender,
@@ -40,7 +39,7 @@ pub(super) struct ChunkScheduler {
     calls: BTreeMap<CallId, RequestId>,
     /// The frames that wait to be verified. The memory budget that all links share bounds them.
     pub(super) arrivals: VecDeque<UncheckedFrame>,
-    /// The newly completed *sections* (runs of chunks), which the transfer has yet to announce to other peers.
+    /// The newly completed sections, which the transfer has yet to announce to other peers.
     pub(super) gained: Vec<u32>,
     /// The sections that are being fetched from outside the local network. The transfer takes this list and sends it to
     /// the peers on the local network, so that they wait for this node and do not fetch the same sections.
@@ -219,7 +218,6 @@ impl ChunkScheduler {
         }
     }
 
-    /// Passes an event to the state machine and performs the resulting actions.
     pub(super) fn step(&mut self, event: FetchEvent) {
         let mut events = VecDeque::from([event]);
         while let Some(event) = events.pop_front() {
@@ -291,8 +289,8 @@ impl ChunkScheduler {
 }
 
 impl Drop for ChunkScheduler {
-    /// Adds the bytes that arrived or were *hedged* (requested from a second peer) to the node's totals, and releases
-    /// the in-flight counts in the table of peers that all transfers share. Requests cancel themselves on drop.
+    /// Adds the bytes that arrived or were hedged to the node's totals, and releases the in-flight counts in the table
+    /// of peers that all transfers share. Requests cancel themselves on drop.
     fn drop(&mut self) {
         let stats = self.fetch.stats();
         let mut totals = self.context.totals.lock();

@@ -1,8 +1,9 @@
-//! Finds the wired *holders* (peers that have a NAR) that are so slow that a wireless member should deliver instead.
+//! Finds the wired holders that are so slow that a wireless member should deliver instead.
 //!
 //! Bytes between two wireless members cross the air twice. On a busy access point every holder looks slow, and turning
 //! to wireless members would only add to the load. So a holder is judged by its rate for all its recipients together.
-//! Those are the neighbours in its [queue](crate::cluster::exchange::speed_test_queue), which they join if they find it slow.
+//! Those are the neighbours in its [queue](crate::cluster::exchange::speed_test_queue), which they join if they find it
+//! slow.
 
 use std::cell::LazyCell;
 use std::sync::Arc;
@@ -24,8 +25,8 @@ pub(crate) struct SlowHolderDetector {
 }
 
 impl SlowHolderDetector {
-    /// Moves a wired (`Lan`) holder to the tier `Site`, which ranks after `Wireless`, if it is *outrun*: it would be
-    /// slow even if it served only this node, and wireless members are much faster or not measured yet.
+    /// Moves a wired (`Lan`) holder to the tier `Site`, which ranks after `Wireless`, if it would be slow even if it
+    /// served only this node, and wireless members are much faster or not measured yet.
     pub(super) fn adjust_tiers(&self, holders: &mut [(NodeId, SourceTier)]) {
         let is_wireless = |(_, tier): &(NodeId, SourceTier)| *tier == SourceTier::Wireless;
         let has_rival = holders.iter().any(is_wireless);

@@ -1,7 +1,5 @@
-//! The transfer of one NAR: it finds peers that have chunks, gets the *manifest* (list of chunks), and feeds the
-//! scheduler, which requests the chunks. A *holder* has the complete NAR, a *section* is a run of chunks, a *frame* is
-//! a compressed chunk, and a peer's *tier* is its distance. The *provider* is this node's server, which passes what has
-//! arrived on to other members. A *kept* download goes into the node's store, and a *pass-through* never reaches disk.
+//! The transfer of one NAR: it finds peers that have chunks, gets the manifest, and feeds the scheduler, which requests
+//! the chunks. It reports what has arrived to the provider, which passes that on to other members.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -103,7 +101,7 @@ struct RunningChunkTransfer {
     nearest: Option<SourceTier>,
     /// Whether a wired holder on the local network is alive, so that wireless peers are avoided.
     has_wired_holder: bool,
-    /// At most one task, which looks for a *delegate*: a peer that reads the NAR from the bucket for this node.
+    /// At most one task, which looks for a delegate to read the NAR from the bucket.
     delegate_search: JoinSet<Option<NodeId>>,
     /// The delegates that were found. Their frames are counted as coming from the bucket.
     delegates: BTreeSet<NodeId>,
@@ -302,7 +300,7 @@ impl RunningChunkTransfer {
                 .any(|(node, _)| self.context.exchange.is_slow(node))
     }
 
-    /// Once a peer's link is slow, looks for a *base*: an older local version against which only differences are sent.
+    /// Looks for a base once a peer's link is slow.
     async fn find_base(&mut self, scheduler: &mut ChunkScheduler) {
         if self.has_sought_base
             || scheduler.outcome.is_some()

@@ -1,4 +1,4 @@
-//! Finds the *base* for a NAR from members' Nix stores: an older version of the path, against which they send deltas.
+//! Finds the base for a NAR from members' Nix stores.
 //!
 //! The candidates are the older versions that `find_candidates` offers to any download, and the paths that a member has
 //! sent earlier and that are still in this machine's Nix store. Naming such a path to its sender reveals nothing new,
@@ -21,7 +21,7 @@ use crate::sys::task::blocking;
 /// Remembers which member has sent which path, and chooses the base for each transfer of a NAR.
 pub(super) struct DeltaBaseFinder {
     context: ClusterContext,
-    /// The fetched paths by cache and *family* (all versions of one output of a package), from new to old.
+    /// The fetched paths by cache and family, from new to old.
     fetched: Mutex<ExpiringMap<(CacheId, u64), Vec<BaseCandidate>>>,
 }
 

@@ -1,7 +1,6 @@
 //! Sends requests to one member's Nix store, and decides how long lookups and downloads wait for the replies.
 //!
-//! A NAR arrives in *pieces* of 512 KiB, and the *window* limits how many are in flight. A member that owes a reply and
-//! sends nothing counts as *silent* after the timeout of lookups, which then skip it.
+//! A member that owes a reply and sends nothing counts as *silent* after the timeout of lookups, which then skip it.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -70,7 +69,7 @@ impl MemberStoreLink {
         self.exchange.ban(self.node, BanCause::WrongBytes, why);
     }
 
-    /// Returns how far away the member is. An unknown distance counts as `Wan`, the tier of relayed connections.
+    /// An unknown distance counts as `Wan`.
     pub(super) fn tier(&self) -> SourceTier {
         let tier = self.context.source_tier(&self.node);
         tier.unwrap_or(SourceTier::Wan)

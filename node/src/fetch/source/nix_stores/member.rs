@@ -1,7 +1,6 @@
 //! This node's view of one member's Nix store: the filters that list its paths, and how often they are wrong.
 //!
-//! A *filter* is a compact set of path hashes with false positives. The member's *offer* to this node consists of one
-//! filter for each group of readers (`OfferScope`): all members, or those of one cache.
+//! The member's offer to this node has one filter for each `OfferScope`.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

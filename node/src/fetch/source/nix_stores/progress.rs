@@ -1,4 +1,4 @@
-//! Counts a *piece* (512 KiB of a NAR) as progress of its download while it is still arriving.
+//! Counts a piece as progress of its download while it is still arriving.
 //!
 //! A piece takes seconds on a slow link, which is longer than a speed test against the public cache. If only complete
 //! pieces counted, the test would find the member's rate to be zero, or a multiple of the true one.

@@ -1,11 +1,11 @@
-//! Fetches one NAR from the Nix stores of several members, in *pieces* of 512 KiB.
+//! Fetches one NAR from the Nix stores of several members, in pieces.
 //!
-//! The link to each member has *permits* for a limited number of pieces in flight. A piece is requested from the first
+//! The link to each member has permits for a limited number of pieces in flight. A piece is requested from the first
 //! member with a free permit, so a faster member does more of the work. A late piece is also requested from another
-//! member (*hedged*). On slow links, pieces come as *deltas* against a *base*: an older version that both sides have.
+//! member. On slow links, pieces come as deltas.
 //!
-//! Only the whole NAR can be verified. If its hash is wrong, the download starts another *run* from the first piece. A
-//! sole sender is banned. Several senders become *suspects*, and the next runs use one member each to find the culprit.
+//! Only the whole NAR can be verified. If its hash is wrong, the transfer runs again from the first piece. A sole
+//! sender is banned. Several senders become *suspects*, and the next runs use one member each to find the culprit.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -272,8 +272,8 @@ impl PieceFetcher {
     /// A member that is out of reach gets no request until it responds again, and is left out once it is given up.
     ///
     /// A member defers to nearer ones (of a lower `tier`) and to those that have the request already, unless they are
-    /// *silent*: they have owed a reply for about a second. It steps in once the piece has taken `OUTRUN_FACTOR` times
-    /// as long as it would need itself. Members that only share this node's slow line differ by less than that factor.
+    /// silent, having owed a reply for about a second. It steps in once the piece has taken `OUTRUN_FACTOR` times as
+    /// long as it would need itself. Members that only share this node's slow line differ by less than that factor.
     async fn next_permit(
         &self,
         requested_from: Vec<NodeId>,
@@ -319,7 +319,7 @@ impl PieceFetcher {
         permits.filter_map(std::future::ready).next().await
     }
 
-    /// Requests one piece. Returns the member, the *region* (byte range) of the base that a delta uses, and the reply.
+    /// Requests one piece. Returns the member, the region of the base that a delta uses, and the reply.
     async fn request_piece(
         &self,
         peer: Arc<MemberStore>,

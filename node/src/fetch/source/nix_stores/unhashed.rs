@@ -1,4 +1,4 @@
-//! Tracks the members that have sent pieces (512 KiB parts) of a NAR from their Nix stores without hashing it first.
+//! Tracks the members that have sent pieces of a NAR from their Nix stores without hashing it first.
 //!
 //! To save time, a member may check only the size of its copy (`CheckLevel::Size`), and so may send a damaged one. This
 //! node hashes the complete NAR, and until then withholds all of it or its end from clients. The senders must hash
@@ -55,8 +55,8 @@ impl UnhashedPieceSenders {
         self.withheld == WithheldBytes::Everything && self.started_at.elapsed() >= WITHHOLD_MAX
     }
 
-    /// Returns the check to request. A *suspect*, a member that helped to send a wrong NAR, must always hash. If it
-    /// then sends wrong bytes again, accidental damage cannot be the cause, and it can be banned.
+    /// Returns the check to request. A suspect must always hash. If it then sends wrong bytes again, accidental damage
+    /// cannot be the cause, and it can be banned.
     pub(super) fn check_for(&self, member: &MemberStore) -> CheckLevel {
         if self.is_overdue() || member.suspected_nar().is_some() {
             CheckLevel::Hash

@@ -1,4 +1,4 @@
-//! Limits the pieces (512 KiB parts of NARs) that are in flight from one member, and decides which one is next.
+//! Limits the pieces that are in flight from one member, and decides which one is next.
 //!
 //! A piece that was requested can neither yield to a more urgent one nor move to a faster member. So the *window*, the
 //! limit on bytes in flight, is kept just large enough to use the network link fully.

@@ -7,10 +7,10 @@
 //! *absent*, not as slow, and the speed test stays open until it is back.
 //!
 //! Near members (on the local network) may be slow only because many neighbours fetch from them. These neighbours would
-//! share the *line*, their Internet connection, to the public cache too. So they form a *queue* and take turns with
-//! their speed tests, and the public cache's rate is divided by the length of that queue.
+//! share the Internet line to the public cache too. So they form a *queue* and take turns with their speed tests, and
+//! the public cache's rate is divided by the length of that queue.
 //!
-//! Members may send *deltas* against older versions. These *pay off* if few transferred bytes yield many NAR bytes.
+//! Members may send deltas. These pay off if few transferred bytes yield many NAR bytes.
 
 use std::ops::{Index, IndexMut};
 use std::time::{Duration, Instant};
@@ -99,7 +99,7 @@ pub(super) struct ProgressSample {
 pub(super) struct SpeedMeter {
     distance: HolderDistance,
     ranking: SpeedRanking,
-    /// The current *window*: the totals of the running speed test, or else of the latest period of waiting by clients.
+    /// The totals of the running speed test, or else of the latest period of waiting by clients.
     window: ProgressTotals,
     /// The totals of all windows since the last speed test.
     total: ProgressTotals,

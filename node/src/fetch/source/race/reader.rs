@@ -1,4 +1,4 @@
-//! Reads a range of an uncompressed NAR from whichever side of a race (members or public cache) has the next bytes.
+//! Reads a range of an uncompressed NAR from whichever side of a race has the next bytes.
 //!
 //! A side that takes over begins at the first byte, and may need minutes to catch up. Nix gives up a download that is
 //! silent, so the reader keeps some bytes in reserve, and sends a few of them each second while it waits.

@@ -1,9 +1,9 @@
-//! Starts and stops the downloads of one NAR from its two *sides*, as [`should_fetch`] says: the cluster's members, and
-//! the public cache (such as cache.nixos.org) that has signed the path. The first verified NAR wins the *race*.
+//! Starts and stops the downloads of one NAR from the two sides of a race, as [`should_fetch`] says. The first verified
+//! NAR wins.
 //!
-//! Normally only the faster side runs. Both do during a *speed test*, and while the faster one is out of reach. A side
-//! that fails is retried, unless the failure is *final*: it lacks the NAR or has sent wrong bytes. The race is lost
-//! when both sides have failed, and neither is worth waiting for.
+//! Normally only the faster side runs. Both do during a speed test, and while the faster one is out of reach. A side
+//! that fails is retried, unless it lacks the NAR or has sent wrong bytes. The race is lost when both sides have
+//! failed, and neither is worth waiting for.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -257,7 +257,7 @@ impl RaceTask {
         Ok(outcome?)
     }
 
-    /// Starts one side's download. Without space in the spool (temporary storage), a prefetch waits for the client.
+    /// Starts one side's download. Without space in the spool, a prefetch waits for the client.
     async fn open(&self, nar: Arc<dyn RemoteNar>) -> Result<DownloadHandle, DownloadError> {
         let has_client = self.state.borrow().has_client;
         if !has_client

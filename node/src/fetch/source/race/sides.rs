@@ -1,7 +1,7 @@
 //! The two sources that race for one NAR: the members (or the bucket), and the public cache that has signed its path.
 //!
-//! A *speed test* fetches from both for a moment, and the faster one continues. Nodes on one local network share an
-//! internet line, so they take turns to test, in a *queue* that each *holder* (a member that has the NAR) keeps.
+//! Nodes on one local network share an Internet line, so they take turns with their speed tests, in a queue that each
+//! holder keeps.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

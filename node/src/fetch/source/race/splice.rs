@@ -1,4 +1,4 @@
-//! Joins two streams of the same NAR, from the *sides* that race to deliver it, into one. This module does no I/O.
+//! Joins two streams of the same NAR, from the sides that race to deliver it, into one. This module does no I/O.
 //!
 //! A side's bytes may be passed on before its NAR is verified, and it may never be verified. So the other side may
 //! continue only if it has had the same bytes up to that point. Its verification then covers all of them.

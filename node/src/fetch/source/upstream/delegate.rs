@@ -1,9 +1,9 @@
 //! Reads an upstream's NAR through a member, so that a local network downloads it once.
 //!
-//! An *upstream* is an external binary cache. Nodes that want the same NAR all compute the same ranking from its hash.
-//! Each reads it from the highest-ranked node, its *delegate*, and the top node reads from the upstream. Requests only
-//! go up in rank, so there are no cycles even if nodes see different peers. A node reads from the upstream itself if
-//! its delegates fail, or take twice as long as the upstream would.
+//! Nodes that want the same NAR all compute the same ranking from its hash. Each reads it from the highest-ranked node,
+//! its *delegate*, and the top node reads from the upstream. Requests only go up in rank, so there are no cycles even
+//! if nodes see different peers. A node reads from the upstream itself if its delegates fail, or take twice as long as
+//! the upstream would.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -1,7 +1,7 @@
 //! Reads a path's uncompressed NAR from its start, and fails over between upstreams.
 //!
-//! An *upstream* is an external binary cache. Before it, the node tries its *delegates*: peers that fetch the NAR once
-//! for the local network. A peer's bytes are withheld from clients until the entire NAR is verified.
+//! The node tries its delegates before the upstreams. A delegate's bytes are withheld from clients until the entire NAR
+//! is verified.
 //!
 //! An interrupted download is resumed. If that fails or the file is wrong, the rest of the same NAR is read from
 //! another upstream. The caller sees one stream, or an error when no source is left, and must verify the NAR's hash.

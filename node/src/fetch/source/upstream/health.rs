@@ -1,7 +1,7 @@
 //! The record of one upstream cache: since when it has failed, and its rate. This module is pure: time is an argument.
 //!
-//! A timeout *pauses* the upstream, and so do several other failures in a row. It then gets only a *probe*, one request
-//! every few seconds, until it responds in time again. The pause is longer only if the upstream has requested that.
+//! A timeout pauses the upstream, and so do several other failures in a row. It then gets only one probe request every
+//! few seconds, until it responds in time again. The pause is longer only if the upstream has requested that.
 //!
 //! An upstream that responds after its timeout is *slow*: it stays paused, but its responses are usable.
 

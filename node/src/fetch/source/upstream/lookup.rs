@@ -1,4 +1,4 @@
-//! Looks up narinfos at the *upstreams* of a cache, the external binary caches that are configured for it.
+//! Looks up narinfos at the upstreams of a cache.
 //!
 //! A request to an overloaded upstream is repeated for a few seconds. A narinfo counts as unknown if the cache would
 //! refuse to publish it (`may_show`), such as one with a forged signature of the cache's own key.
@@ -38,7 +38,6 @@ pub(super) struct NarinfoLookups {
     pub(super) deadline: Duration,
     nar_size_max: u64,
     state: Mutex<LookupState>,
-    /// Limits the concurrent lookups.
     permits: Arc<Semaphore>,
     /// Signals that shutdown has begun: callers stop waiting for lookups.
     pub(super) closing: CancellationToken,
@@ -68,7 +67,6 @@ struct RunningLookup {
     outcome: watch::Receiver<NarinfoLookup>,
 }
 
-/// An upstream's response to a query.
 enum UpstreamReply {
     Found(Arc<FoundNarinfo>),
     Absent,

@@ -1,4 +1,4 @@
-//! One *upstream*, an external binary cache: the requests for its narinfos and its `nix-cache-info`, and its health.
+//! One upstream: the requests for its narinfos and its `nix-cache-info`, and its health.
 
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, AtomicI32, Ordering};

@@ -1,8 +1,7 @@
-//! Downloads a NAR from the upstreams, or through a *delegate*: a peer that fetches it once for the local network.
+//! Downloads a NAR from the upstreams or a public cache, or through a delegate.
 //!
-//! An *upstream* is an external binary cache that is configured for the node. A *public cache* is a substituter from
-//! nix.conf, and is read only in case it is faster than the members. Clients get bytes before the NAR's hash is
-//! verified, except for the *withheld* ones: all of a small NAR, and the end of a large one or of the requested range.
+//! Clients get bytes before the NAR's hash is verified, except for the withheld ones: all of a small NAR, and the end
+//! of a large one or of the requested range.
 
 use std::collections::VecDeque;
 use std::io::Read;
@@ -99,7 +98,7 @@ impl UpstreamNar {
     }
 
     /// Returns the delegates to try before the upstream, if the cache is shared with a cluster. This blocks. All of a
-    /// delegate's bytes are withheld, which a *pass-through* download (one with only a small memory buffer) cannot do.
+    /// delegate's bytes are withheld, which a pass-through cannot do in its small buffer.
     fn delegates(&self, download: &Download) -> VecDeque<DownloadDelegate> {
         let Some(id) = self.cache.settings.shared_as else {
             return VecDeque::new();

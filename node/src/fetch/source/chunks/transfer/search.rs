@@ -1,7 +1,5 @@
-//! Finds the peers that may have chunks of a NAR, and gives each its *tier*, or distance. In ascending order, `Lan` is
-//! wired and near, `Crowded` is `Lan` but shared by many downloaders, and then come `Wireless`, remote peers, and the
-//! cluster's S3 bucket (`Origin`). A *holder* has the complete NAR, a *downloader* is known to fetch it too, and a
-//! *neighbour* may be doing so. A *delegate* is a peer that reads the NAR from the bucket for this node.
+//! Finds the peers that may have chunks of a NAR, and gives each its tier. Besides the holders, these are the
+//! *downloaders*, which are known to fetch the NAR too, neighbours that may be doing so, and delegates.
 //!
 //! Bytes between two wireless members cross the air twice. So while a wired holder on the local network is alive,
 //! wireless holders are only a last resort, and wireless downloaders are not queried. Otherwise they count as wired.
@@ -19,7 +17,7 @@ use crate::fetch::source::chunks::peer::TransferPeer;
 use crate::fetch::source::chunks::transfer::RunningChunkTransfer;
 
 impl RunningChunkTransfer {
-    /// Queries the holders, and peers that may be downloading, for the sections (runs of chunks) that they have.
+    /// Queries the holders, and peers that may be downloading, for the sections that they have.
     pub(super) fn find_peers(&mut self) {
         // All downloads share the list in `context`, so later ones know which holders were crowded.
         for holder in self.crowded_holders() {

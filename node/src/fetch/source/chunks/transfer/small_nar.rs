@@ -1,8 +1,7 @@
-//! Fetches a NAR of up to 4 MiB with a single request. The usual transfer takes four requests, and a *scheduler* that
-//! distributes the chunks over the sources. A source's *tier* is its network distance, where lower means nearer.
+//! Fetches a NAR of up to 4 MiB with a single request, where the usual transfer takes four requests and a scheduler.
 //!
-//! The manifest (list of chunks) and then the *frames* (compressed chunks) arrive on that request, from one *holder* of
-//! the NAR. Many such requests travel in one batch. If the holder refuses or is late, the usual transfer takes over.
+//! The manifest and then the frames arrive on that request, from one holder. Many such requests travel in one batch. If
+//! the holder refuses or is late, the usual transfer takes over.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -53,8 +52,8 @@ impl RunningChunkTransfer {
         holders
     }
 
-    /// Returns whether the scheduler would gain nothing. It can reuse local chunks, request *deltas* against a similar
-    /// NAR, trade chunks with a crowd of neighbours, leave a slow holder, and let background copies yield to clients.
+    /// Returns whether the scheduler would gain nothing. It can reuse local chunks, request deltas, trade chunks with a
+    /// crowd of neighbours, leave a slow holder, and let background copies yield to clients.
     fn is_one_request_enough(&self, node: NodeId, tier: SourceTier, holder_count: usize) -> bool {
         let Some(speed) = self.context.exchange.speed(&node) else {
             return false;
@@ -71,7 +70,7 @@ impl RunningChunkTransfer {
     }
 
     /// Passes the frames that follow the manifest to the download. Returns whether all arrived and were valid. Frames
-    /// from `delegates`, the members that read the bucket for this node, count as the bucket's.
+    /// from `delegates` count as the bucket's.
     pub(super) async fn receive_small_nar(
         &mut self,
         node: NodeId,
