@@ -1,14 +1,8 @@
 //! The node's view of the cluster's S3 bucket: an index of the packs in it, and reads through that index.
 //!
-//! A *pack* is an object with many *chunks* (parts of NARs) and *manifests* (the list of a NAR's chunks), and a table
-//! of contents at its end. The index is built from these tables and is on local disk, so lookups cost no request. It
-//! may be stale, so data is verified before use. Packs are discovered by periodic listings, and in between from
-//! *journals*: the numbered objects in which each *keeper* (a member that may write the bucket) records its writes.
-//!
-//! `refresh` updates the index, and `journals` searches journals. Reads are grouped by
-//! `runs`. `confirm` checks that NARs are complete. `damage` and `verify` handle corrupt packs, `losses` missing ones,
-//! and `outage` logs failures. `s3` opens the bucket, `prefixed` confines a cluster to its part of it, and `clock` and
-//! `listing_order` probe the server. `objects` reads another program's bucket, for imports.
+//! The index is built from the tables of contents at the ends of the packs. It is on local disk, so lookups cost no
+//! request. It may be stale, so data is verified before use. Packs are discovered by periodic listings, and in between
+//! from the keepers' journals.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
@@ -54,7 +48,7 @@ pub(crate) mod verify;
 
 /// The cluster's bucket, with its local index and all that this node knows about damage, losses and outages.
 ///
-/// Downloads and uploads to peers read through it. Background *workers* in `jobs/bucket/` refresh it and write packs.
+/// Downloads and uploads to peers read through it. Background workers in `jobs/bucket/` refresh it and write packs.
 pub(crate) struct SharedBucket {
     pub(crate) remote: Arc<dyn Bucket>,
     /// Display name: `s3://bucket/prefix`.

@@ -3,16 +3,6 @@
 //! A request passes the connection limits ([`serve`], [`connection`], [`linger`]), [`tls`] and the [`host`] check. Its
 //! path then selects an API route or, as parsed by [`target`], an object of a cache. All handlers share the [`state`].
 //!
-//! - Nix reads a [`narinfo`], a [`nar`] (through [`stored_nar`] or [`recompress`]; [`attic_nar`] serves the URLs of a
-//!   replaced attic server) or a small [`object`]. It writes by [`upload`]: [`blob`] validates small objects, and
-//!   [`refused`] handles retries after a full disk.
-//! - `/_node/v1` is the node's own API: [`admin`] (caches and authorization), [`push`], [`tokens`], [`cluster`],
-//!   [`members`] (their rights), [`bucket`] (S3), [`insight`] (inspection), [`sharing`] (of the Nix store) and
-//!   [`builds`] (which keeps members from repeating a build).
-//! - [`attic`] is the API for attic's client, [`probe`] serves health checks and metrics, and [`page`] the web page.
-//! - [`client`], [`request`] and [`ingest`] read requests. [`body`], [`headers`], [`condition`] (ranges and entity
-//!   tags) and [`error`] build responses.
-//!
 //! Invariants that Nix depends on:
 //!
 //! - Object reads return 200, 206, 304, 416 or else 404 (also for store errors), as any other status can abort a build.

@@ -1,5 +1,5 @@
-//! Confirms that the S3 bucket has complete NARs. A NAR is stored as chunks and a *manifest* that lists them, spread
-//! over large objects called *packs*. It is complete if all of those packs can be read.
+//! Confirms that the S3 bucket has complete NARs. A NAR is complete if all packs with its chunks and its manifest can
+//! be read.
 //!
 //! The local index of the packs may be out of date, and so may a member's announcement that it has uploaded a path. A
 //! confirmation takes two requests for each pack. Manifests that this node lacks are read from the bucket.

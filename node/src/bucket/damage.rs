@@ -1,7 +1,7 @@
-//! Tracks in memory which *packs* (objects with many NAR chunks) in the S3 bucket are damaged, or suspected to be.
+//! Tracks in memory which packs in the S3 bucket are damaged, or suspected to be.
 //!
-//! A node that reads a bad copy of a chunk *avoids* that copy and suspects its pack. A keeper (a member that writes the
-//! bucket) checks suspects in `verify.rs`, and publishes damage as a *mark*: an empty object named after the pack.
+//! A node that reads a bad copy of a chunk avoids that copy, and its pack becomes a *suspect*. A keeper checks suspects
+//! in `verify.rs`, and publishes damage as a *mark*: an empty object named after the pack.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -51,7 +51,7 @@ impl PackDamage {
         is_new
     }
 
-    /// Queues packs whose routine check (a *scrub*) is due, ignoring the queue limit.
+    /// Queues packs whose scrub is due, ignoring the queue limit.
     pub(crate) fn schedule_scrub(&mut self, packs: Vec<PackId>) {
         for pack in packs.into_iter().filter(|pack| !self.packs.contains(pack)) {
             self.suspects.entry(pack).or_default();

@@ -1,5 +1,4 @@
-//! Finds entries in a journal: the numbered objects in which a keeper (a member that writes the bucket) records what it
-//! has written. A journal only grows, so these searches avoid listing all of it.
+//! Finds entries in a keeper's journal. A journal only grows, so these searches avoid listing all of it.
 
 use attic_p2p::ids::NodeId;
 use attic_p2p::journal::{journal_prefix, key_before_entry, parse_entry_key};

@@ -1,9 +1,8 @@
 //! Detects that the S3 bucket has lost objects, or that the configuration now names a different bucket.
 //!
-//! *Keepers* (members that write the bucket) store NAR data in *packs*, record that in *journal* entries, and announce
-//! the paths as *durable*. Journal entries are never deleted, so a missing one is a *sign* of a loss. A missing pack is
-//! a sign only if a live path needs it. After a sign, the node lists the bucket's packs to rebuild its local *index* of
-//! them, and counts the durable paths that the index lacks. Until there are none, only indexed paths count as durable.
+//! Journal entries are never deleted, so a missing one is a sign of a loss. A missing pack is a sign only if a live
+//! path needs it. After a sign, the node lists the bucket's packs to rebuild its index, and counts the durable paths
+//! that the index lacks. Until there are none, only indexed paths count as durable.
 
 use std::fs;
 use std::path::{Path, PathBuf};

@@ -1,11 +1,10 @@
-//! Builds and refreshes the local index of the S3 bucket's *packs*, the objects that contain the chunks of NARs.
+//! Builds and refreshes the local index of the S3 bucket's packs.
 //!
-//! Each keeper (a member that writes the bucket) appends entries to its *journal* there, and never deletes one. An
-//! entry names new packs, and carries *segments* (parts) of the logs in which members announce their changes. A refresh
-//! reads the new entries, or lists all packs if that is cheaper. Progress is kept after an error.
+//! Keepers append entries to their journals, and never delete one. An entry names new packs, and carries log segments.
+//! A refresh reads the new entries, or lists all packs if that is cheaper. Progress is kept after an error.
 //!
 //! `self.read` maps each keeper to the key of its last entry that was read or skipped. If a known entry disappears, the
-//! bucket has lost data. `self.losses` counts such *signs*, and distrusts the index until all packs are listed again.
+//! bucket has lost data. `self.losses` counts such signs, and distrusts the index until all packs are listed again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -28,7 +27,7 @@ use crate::bucket::{ReadError, SharedBucket, fan_out, read_journal_entry, warn_u
 use crate::sys::file::{FileSecrecy, read_list, replace_file};
 use crate::sys::log::chain;
 
-/// The log segments in a *span* of consecutive entries of a journal, which ends with the entry at the key `last`.
+/// The log segments in a span of consecutive entries of a journal, which ends with the entry at the key `last`.
 pub(crate) struct JournalSpan {
     pub(crate) keeper: NodeId,
     /// The key of the entry before this span; `None` at the start of the journal.
@@ -317,7 +316,7 @@ impl SharedBucket {
         let Some(first) = unreadable.first() else {
             return Ok(());
         };
-        // If this request fails too, the bucket is down. Otherwise the packs become *suspects*, for a keeper to verify.
+        // If this request fails too, the bucket is down. Otherwise the packs become suspects, for a keeper to verify.
         self.remote.list(&first.pack.object_key(), None).await?;
         let new_suspects = unreadable
             .iter()
@@ -400,7 +399,7 @@ const JOURNAL_ENDS_FILE: &str = "journal-ends";
 const SKIPPED_ENTRIES_MIN: usize = 32;
 /// Skipped entries are read in batches of this size, so that new packs can be indexed in between.
 const SKIPPED_BATCH_LEN: usize = 256;
-/// If a node's logs have the segments of this many consecutive entries, they are taken to have those of all earlier ones.
+/// If a node's logs have the segments of this many consecutive entries, those of all earlier ones are assumed too.
 pub(crate) const SAMPLE_LEN: u64 = 32;
 /// Listing this many packs takes about as long as reading one more entry, because pages are listed sequentially.
 const LISTED_PACKS_PER_ENTRY: usize = 128;

@@ -1,5 +1,5 @@
-//! Groups reads from the S3 bucket. Items (NAR chunks or manifests) that lie near each other in a *pack*, a large
-//! object with many of them, form a *run*, which one range request reads.
+//! Groups reads from the S3 bucket, so that one range request reads the chunks or manifests that lie near each other in
+//! a pack.
 
 use std::ops::Range;
 

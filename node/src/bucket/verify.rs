@@ -1,6 +1,5 @@
-//! Verifies the *suspects*: the packs (objects with many NAR chunks) in the S3 bucket that may be damaged. A keeper (a
-//! member that writes the bucket) does this, and publishes confirmed damage as *marks*: empty objects in the bucket
-//! that are named after the pack. A *copy* is one occurrence of a chunk or manifest; another pack may have it too.
+//! Verifies the packs in the S3 bucket that are suspected of damage. A keeper does this, and publishes a mark for each
+//! damaged one. A *copy* is one occurrence of a chunk or manifest; another pack may have it too.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -67,8 +66,8 @@ impl SharedBucket {
             .all(|pack| damage.packs.contains(pack) || damage.suspects.contains_key(pack))
     }
 
-    /// Verifies each suspect once (a *round*). A long round ends early on confirmed damage, so that repair can begin.
-    /// It pauses nine tenths of the time (`CpuShare::Awaited`), because members could report the whole bucket.
+    /// Verifies each suspect once. A long round ends early on confirmed damage, so that repair can begin. It pauses
+    /// nine tenths of the time (`CpuShare::Awaited`), because members could report the whole bucket.
     pub(crate) async fn verify_suspects(self: &Arc<Self>) -> VerifyRoundOutcome {
         let round: Vec<PackId> = self.damage().suspects.keys().copied().collect();
         let until = Instant::now() + ROUND_MIN;

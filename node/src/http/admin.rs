@@ -1,7 +1,6 @@
-//! The admin API: caches, paths, *pins* (names that protect a path from deletion), garbage collection, verification.
-//! See [`crate::api`] for its types. Except for pushes, every route needs the admin token or a token with a
-//! [right](has_right) on the cache concerned. This is checked before routing. A *guest*, a local user who connects to
-//! the guest socket without a token, may use a few routes too.
+//! The admin API: caches, paths, pins, garbage collection, verification. See [`crate::api`] for its types. Except for
+//! pushes, every route needs the admin token or a token with a [right](has_right) on the cache concerned. This is
+//! checked before routing. A guest may use a few routes too.
 //!
 //! A NAR that was just fetched may still be in a temporary file, so handlers call `store_downloads` to see it stored.
 
@@ -262,7 +261,7 @@ async fn patch(
 ) -> ApiResult<CacheView> {
     let patch: CachePatch = server.read_json(request).await?;
     check_settings(&server.services.rights(&caller, &name), &caller, &patch)?;
-    // `tenant` marks a cache of somebody outside the team. A token that is limited to some names may not change that.
+    // A token that is limited to some names may not change whether a cache is a tenant's.
     if patch.tenant.is_some() && !caller.may_create_any_name() {
         return Err(tenant_mark_refusal());
     }

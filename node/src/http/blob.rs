@@ -1,6 +1,5 @@
-//! Validates the small objects that Nix uploads besides NARs: build logs, *realisations* and their successors, *build
-//! traces* (the output path of a content-addressed derivation), and *debug links* (the NAR and file that have a build
-//! id's debug information). They are stored verbatim and clients rely on them, so they are checked at the upload.
+//! Validates the small objects that Nix uploads besides NARs: build logs, realisations and their successors, build
+//! traces, and debug links. They are stored verbatim and clients rely on them, so they are checked at the upload.
 
 use attic_store::StorePath;
 use serde::Deserialize;

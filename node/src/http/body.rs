@@ -56,7 +56,7 @@ impl Body {
     }
 
     /// Yields exactly `len` bytes, or an error that makes the server break the connection. Each block is counted under
-    /// its *origin*, such as the local store or a peer. `fetch` adds a completed download to the node's statistics.
+    /// its origin. `fetch` adds a completed download to the node's statistics.
     pub(crate) fn nar(
         server: &Arc<HttpServer>,
         reader: NarBodyReader,

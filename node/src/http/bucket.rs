@@ -1,6 +1,6 @@
-//! The admin routes for the cluster's S3 bucket. They show its status, *adopt* it (allow filling a bucket that has no
-//! objects of the cluster), *check* the server's consistency, *collect* its garbage, wait until paths are *durable*
-//! (stored in it), and *rebuild* a cluster from it after the loss of all nodes.
+//! The admin routes for the cluster's S3 bucket. They show its status, adopt it (allow filling a bucket that has no
+//! objects of the cluster), check the server's consistency, collect its garbage, wait until paths are durable, and
+//! rebuild a cluster from it after the loss of all nodes.
 
 use std::sync::Arc;
 

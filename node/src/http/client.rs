@@ -16,7 +16,7 @@ use crate::http::host::is_loopback;
 /// The client of one connection. Its requests carry it as an extension.
 pub(super) struct ConnectedClient {
     ip: Option<IpAddr>,
-    /// A *session* prefetches the NARs that one Nix process is expected to request. It ends with its last connection.
+    /// Each session serves one Nix process, and ends with its last connection.
     sessions: Mutex<Vec<Arc<PrefetchSession>>>,
 }
 

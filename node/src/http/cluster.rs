@@ -1,5 +1,5 @@
-//! The admin routes that found (`init`), join and leave a cluster, list its members (*peers*) and revoke them. An
-//! invitation yields a *ticket*, the password with which a machine joins. Tickets can be listed and revoked too.
+//! The admin routes that found (`init`), join and leave a cluster, list and revoke its members, and issue, list and
+//! revoke tickets.
 
 use std::sync::Arc;
 

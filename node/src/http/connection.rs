@@ -143,7 +143,6 @@ impl Drop for RequestGuard {
     }
 }
 
-/// A stream that records its activity.
 pub(crate) struct TrackedStream<S> {
     stream: S,
     activity: Arc<ConnectionActivity>,

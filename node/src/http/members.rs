@@ -1,6 +1,6 @@
-//! The admin routes that manage members' rights and the *cluster key*, which administrators have and with which they
-//! admit members: adding and removing administrators, *redeeming* a ticket (an invitation) to gain its rights, backup
-//! and restore of the key, and *refounding* (moving to a new cluster with a new key). See [`crate::api::admins`].
+//! The admin routes that manage members' rights and the cluster key: adding and removing administrators, redeeming a
+//! ticket to gain its rights, backup and restore of the key, and refounding the cluster with a new key. See
+//! [`crate::api::admins`].
 
 use std::sync::Arc;
 

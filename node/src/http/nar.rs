@@ -1,14 +1,14 @@
 //! Serves `nar/<hash>.nar.zst` and `nar/<hash>.nar`.
 //!
-//! The store keeps a NAR as *chunks*, each in one zstd frame, in files called *packs*. `.nar.zst` is the concatenation
-//! of those frames. A range is therefore the same bytes on every node, and an interrupted download can resume on any.
+//! `.nar.zst` is the concatenation of the stored frames. A range is therefore the same bytes on every node, and an
+//! interrupted download can resume on any.
 //!
 //! Before sending the status line, the node locates every chunk, checks that each pack exists and is long enough, and
 //! reads and verifies the first block. Corrupt chunks are refetched from the cluster, even mid-response
 //! ([`MidResponseRepair`]). If no source has them, the connection is aborted without sending wrong bytes, and the NAR
 //! is a 404 until pushed again. So corruption costs at most a truncated 200 for the requests in flight.
 //!
-//! A NAR that is not stored comes from a *source* (a member, the S3 bucket or an upstream): see [`crate::fetch::resolve`].
+//! A NAR that is not stored comes from a source: see [`crate::fetch::resolve`].
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -205,7 +205,7 @@ impl NarRequest<'_> {
         }
     }
 
-    /// Opens a body and reads its first block (the unit of reading). `None` if the store lacks a part of the NAR.
+    /// Opens a body and reads its first block. `None` if the store lacks a part of the NAR.
     async fn open_body(
         &self,
         nar_hash: NarHash,

@@ -60,8 +60,7 @@ pub(crate) fn from_memory<B>(
     Some(response)
 }
 
-/// Serves a narinfo from the local store, or else from a source: a member, the bucket or an upstream. The request is
-/// held while the answer is "not yet".
+/// Serves a narinfo from the local store, or else from a source. The request is held while the answer is "not yet".
 pub(crate) async fn get(
     server: &Arc<HttpServer>,
     cache: Arc<Cache>,
@@ -169,7 +168,7 @@ async fn from_source(
     let wants_zstd =
         supports_zstd(&head.headers) && !nix.as_ref().is_some_and(NixRequest::is_local);
     let narinfo = match path.nar.spec().file {
-        // If either the members or a public cache (the two `sides`) may deliver, only the plain NAR suits both.
+        // If either the members or a public cache may deliver, only the plain NAR suits both.
         Some(file)
             if wants_zstd
                 && resolver

@@ -1,5 +1,5 @@
-//! Serves the small objects of a cache: `nix-cache-info`, listings, pins (named paths) and *blobs*. A blob is a build
-//! log, a link to debug information, or a realisation or build trace (the output of a content-addressed derivation).
+//! Serves the small objects of a cache: `nix-cache-info`, listings, pins and blobs. A *blob* is a build log, a debug
+//! link, a realisation or a build trace.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,9 +1,9 @@
 //! The HTTP API of `attic-node push`, which uploads only the chunks that the node is missing.
 //!
-//! A push consists of a *plan*, which finds the missing paths and opens a session, then chunk queries, chunk uploads,
-//! and *commits*, which assemble and publish paths. Every body is bounded and every request is idempotent, so a client
-//! can retry. A client without the admin token must prove that it has a chunk to learn whether the node has it too, as
-//! the chunk may belong to a cache that it cannot read. A session's *lease* keeps its chunks from garbage collection.
+//! A push consists of a plan, which finds the missing paths and opens a session, then chunk queries, chunk uploads, and
+//! commits, which assemble and publish paths. Every body is bounded and every request is idempotent, so a client can
+//! retry. A client without the admin token must prove that it has a chunk to learn whether the node has it too, as the
+//! chunk may belong to a cache that it cannot read. A session's lease keeps its chunks from garbage collection.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -172,8 +172,8 @@ async fn query_private_paths(
     Ok(Json(PrivatePathsReply::Paths(paths)))
 }
 
-/// Lists the pushed paths that would still be lost with this machine, and whether the *servers* (members that keep all
-/// paths) are copying them. Users from outside the team see no member names.
+/// Lists the pushed paths that would still be lost with this machine, and whether the servers are copying them. Users
+/// from outside the team see no member names.
 async fn check_own_copies(
     server: AppState,
     caller: Extension<Caller>,

@@ -49,13 +49,12 @@ pub(crate) async fn serve<L: Listener<Addr: HasClientIp>>(
     connections.shut_down().await;
 }
 
-/// Returns the time between two *sweeps*, which check for timeouts. No timeout is then late by more than a quarter.
+/// Returns the time between two checks for timeouts. No timeout is then late by more than a quarter.
 fn sweep_period(timeouts: &ConnectionTimeouts) -> Duration {
     let shortest = timeouts.head.min(timeouts.idle).min(timeouts.send);
     (shortest / 4).clamp(Duration::from_millis(10), Duration::from_secs(1))
 }
 
-/// The connections of one listener.
 struct ListenerConnections {
     local: Arc<LocalNode>,
     endpoint: HttpEndpoint,

@@ -1,5 +1,4 @@
-//! The admin routes that show and change how this machine shares its Nix store. The *offer* is the set of paths that
-//! other members may fetch from it. A *guest* is a local user without a token. [`crate::api::sharing`] has the types.
+//! The admin routes that show and change how this machine shares its Nix store. [`crate::api::sharing`] has the types.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;

@@ -26,7 +26,6 @@ pub(crate) struct HttpServer {
     pub(crate) recent_refusals: FullDiskRefusals,
     /// One permit per NAR body that reads ahead of its socket.
     pub(crate) read_ahead: Arc<Semaphore>,
-    /// The number of NAR responses that are being sent.
     pub(crate) nar_bodies: AtomicUsize,
     /// One permit per commit of a push, as each reads and hashes entire NARs.
     pub(crate) commits: Semaphore,
@@ -75,7 +74,7 @@ impl HttpServer {
         tracing::debug!(route = route.name(), cache = %cache.name, path = public_path(), reason = MissReason::NAMES[reason as usize], "miss");
     }
 
-    /// Returns how many bytes a NAR response may read from the store as its next *block*. The length shrinks with the
+    /// Returns how many bytes a NAR response may read from the store as its next block. The length shrinks with the
     /// number of responses in flight, so that thousands of stalled clients occupy little memory.
     pub(crate) fn block_len(&self) -> usize {
         let bodies = self.nar_bodies.load(Ordering::Relaxed).max(1);

@@ -1,5 +1,5 @@
-//! The routes that issue, list, inspect and revoke access tokens (admin only), and that exchange and derive them. A
-//! token has rights on caches and a *subject*, the user whom it names. Revocations are announced to the whole cluster.
+//! The routes that issue, list, inspect and revoke access tokens (admin only), and that exchange and derive them.
+//! Revocations are announced to the whole cluster.
 
 use std::sync::Arc;
 

@@ -1,6 +1,6 @@
-//! Decides which NARs this node reads from the *bucket*, the cluster's S3 storage, for members without access to it.
+//! Decides which NARs this node reads from the bucket for members without access to it.
 //!
-//! Requests to the bucket are billed, so a NAR is *offered* only for a while after a member has requested that. The
+//! Requests to the bucket are billed, so a NAR is offered only for a while after a member has requested that. The
 //! server in [`chunks`](super::chunks) then sends it as if it were stored, and checks each peer's rights. Nothing is
 //! written to the disk, so the NAR may be larger than this node's store.
 
@@ -91,8 +91,7 @@ impl BucketNarOffers {
             nar: request.nar,
             manifest: request.manifest,
         };
-        // Some member must have announced a path of this cache with this NAR and this *manifest* (its list of chunks).
-        // *Dots* are the ids of such announcements.
+        // Some member must have announced a path of this cache with this NAR and this manifest.
         let record = view.path_at(view.dots_of_object(cache, &object).pop()?)?;
         let nar = AnnouncedNar::of(&record);
         let was_just_removed = self.finder.is_hidden(cache, record.info.path.hash());

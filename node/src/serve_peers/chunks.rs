@@ -1,9 +1,9 @@
-//! Sends the chunks of NARs that peers request. An *object* is a NAR with its *manifest*, the list of its chunks. If a
-//! peer *offers* an older NAR that it has, a chunk may be sent as a *delta*: only the difference to that NAR.
+//! Sends the chunks of NARs that peers request, as deltas if the peer offers a base. An *object* is a NAR with its
+//! manifest.
 //!
 //! One task owns the [`ProviderScheduler`], which does no I/O and decides what to look up, read and send. Each peer's
-//! `stream` exchanges *frames* (messages) with that task, and `reads` run on blocking threads. NARs in the store or the
-//! S3 bucket are read ahead in *runs* of chunks. A NAR that this node is still downloading is read chunk by chunk.
+//! `stream` exchanges protocol frames with that task, and `reads` run on blocking threads. NARs in the store or the S3
+//! bucket are read ahead in runs of chunks. A NAR that this node is still downloading is read chunk by chunk.
 //!
 //! The memory for each peer is limited to [`QUEUE_MAX`] short frames plus the scheduler's allowance of unsent data. A
 //! peer that does not read its replies loses its stream. No frames are accepted while [`TASKS_MAX`] lookups and reads
@@ -44,7 +44,6 @@ use crate::sys::task::{joined, spawn};
 mod reads;
 mod stream;
 
-/// The dependencies of a [`ChunkServerHandle`].
 pub(crate) struct ChunkServerParts {
     pub(crate) cluster: ClusterId,
     pub(crate) store: Store,
@@ -185,7 +184,6 @@ impl ChunkServer {
         self.report.send_replace(self.scheduler.stats());
     }
 
-    /// Passes an event to the scheduler and performs the resulting actions.
     fn step(&mut self, event: ProviderEvent) {
         for action in self.scheduler.handle(self.epoch.elapsed(), event) {
             match action {

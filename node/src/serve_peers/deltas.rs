@@ -1,5 +1,5 @@
-//! Encodes a part of a NAR as a *delta*: its difference to a *base*, a similar NAR that the requesting member has too.
-//! The member's *offer* names that base, and the region of it that probably resembles the requested part.
+//! Encodes a part of a NAR as a delta. The requesting member names the base, and the region of it that probably
+//! resembles the requested part.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -1,7 +1,5 @@
-//! Lets other members fetch from this machine's Nix store. Each set of shared paths is encoded as a *filter*, similar
-//! to a Bloom filter. The *offer* to a member lists the hash and recent changes of each filter that it may see. A NAR
-//! is sent in *pieces* of 512 KiB, either compressed or as a *delta*: the difference to a region of a *base*, an older
-//! NAR that the member has. `narinfos` replies to queries for metadata, and checks who may have a path.
+//! Lets other members fetch from this machine's Nix store. The offer to a member lists the hash and recent changes of
+//! each filter that it may see. A NAR is sent in pieces, either compressed or as deltas.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -396,8 +394,8 @@ impl NixStoreProvider {
         })
     }
 
-    /// Says why a path is offered or not. A path that is private, excluded, removed or quarantined (barred from
-    /// automatic pushes) is reported as absent, which is the default, so that the reply does not reveal it.
+    /// Says why a path is offered or not. A path that is private, excluded, removed or quarantined is reported as
+    /// absent, which is the default, so that the reply does not reveal it.
     fn explain(&self, member: NodeId, id: CacheId, hash: StorePathHash) -> PathOfferStatus {
         let local = &self.local;
         if !local.nix_store.is_shared() {

@@ -1,6 +1,6 @@
-//! Lets a peer *pull* a NAR from this node, in two cases. Either this node downloads the NAR from an upstream (an
-//! external binary cache) for the peer, so that a local network fetches it only once. Or the NAR was pushed here, this
-//! node has no signing key, and the peer is the *signer*, which must read the NAR before it signs the path.
+//! Lets a peer pull a NAR from this node, in two cases. Either this node downloads the NAR from an upstream for the
+//! peer, so that a local network fetches it only once. Or the NAR was pushed here, this node has no signing key, and
+//! the peer must read the NAR before it signs the path.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

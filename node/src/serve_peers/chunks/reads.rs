@@ -1,6 +1,5 @@
 //! Opens and reads NARs for the server that sends chunks to peers: from the store, a running download or the S3 bucket.
-//! An *object* is a NAR with its *manifest*, the list of its chunks. A *frame* is one chunk, compressed with zstd.
-//! Consecutive chunks are read together as a *run*, and cached for the requests that follow.
+//! Consecutive chunks are read together as a run, and cached for the requests that follow.
 
 use std::collections::VecDeque;
 use std::error::Error;

@@ -1,5 +1,5 @@
-//! Serves one peer's stream of chunk requests: passes its *frames* (protocol messages) to the *server task*, which
-//! schedules all uploads, and writes that task's replies. Short replies are batched, because each write costs a packet.
+//! Serves one peer's stream of chunk requests: passes its protocol frames to the server task, which schedules all
+//! uploads, and writes that task's replies. Short replies are batched, because each write costs a packet.
 
 use std::mem::take;
 

@@ -1,5 +1,5 @@
-//! Compresses the pieces (512 KiB each) of the NARs that this machine's Nix store serves to other cluster members. The
-//! slower a member's link is, the higher the zstd level.
+//! Compresses the pieces that this machine's Nix store serves. The slower a member's link is, the higher the zstd
+//! level.
 
 use std::cell::RefCell;
 use std::io;

@@ -1,4 +1,4 @@
-//! Finds the narinfos that another cluster member may fetch from this machine's Nix store, which this node shares.
+//! Finds the narinfos that another member may fetch from this machine's Nix store.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use crate::sys::task::blocking;
 /// Replies to the narinfo queries for the `NixStoreProvider`. It returns only paths that are offered to the member.
 pub(super) struct NarinfoResponder {
     context: ClusterContext,
-    /// Caches successful access checks, which would otherwise repeat for each 512 KiB piece of a NAR that is fetched.
+    /// Caches successful access checks, which would otherwise repeat for each piece of a NAR that is fetched.
     grants: Mutex<ExpiringMap<PathAccessKey, Arc<PathInfo>>>,
     /// The narinfos that were sent lately. `add_references` skips them, so only an explicit request gets them again.
     sent: Mutex<ExpiringMap<PathAccessKey, ()>>,
