@@ -1,7 +1,5 @@
 //! Implements `build-once`, which keeps the members of a cluster from building a derivation twice. It tells Nix's build
-//! hook whether to build, to wait for another member's build, or to fetch the outputs that a finished build *offers*.
-//! Members send each other a *claim* for each build that they start. A claim is first proposed, and is confirmed if no
-//! other member objects. The submodule `own` tracks this machine's claims.
+//! hook whether to build, to wait for another member's build, or to fetch the outputs that a finished build offers.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -169,7 +167,7 @@ impl BuildAdvisor {
                 BuildAdvice::Wait(self.describe_builder(builder))
             }
             BuildDecision::Fetch(builder, left) => {
-                // The builder's summary of its store may not list the new outputs yet, so lookups must query it anyway.
+                // The builder's filter may not list the new outputs yet, so lookups must query it anyway.
                 for output in outputs {
                     self.nix_stores.expect_path(builder.node, *output.hash());
                 }

@@ -1,8 +1,5 @@
-//! The part of a node that needs no network: its configuration, identity, caches (named sets of store paths) and
-//! *store*. That store is not `/nix/store`: it keeps NARs as deduplicated *chunks* in large files called *packs*.
-//!
-//! `rows` iterates over stored paths, and `removals` remembers removed ones. `attachments` tracks uploaded build logs.
-//! `seed` and `delta_base` reuse local data to shorten transfers, and `traffic` keeps statistics across restarts.
+//! The part of a node that needs no network: its configuration, identity, caches and store. That store is the node's
+//! own, and not `/nix/store`.
 
 use std::io;
 use std::sync::{Arc, OnceLock};
@@ -55,7 +52,7 @@ pub(crate) struct LocalNode {
     pub(crate) traffic: TrafficRecorder,
     /// The cluster's S3 bucket and its name, if one is configured. It is set before the node enters a cluster.
     pub(crate) bucket: OnceLock<(Arc<dyn Bucket>, String)>,
-    /// Notified when a cache's *retention period*, the time for which it keeps unused paths, may have changed.
+    /// Notified when a cache's retention period may have changed.
     pub(crate) period_changed: Notify,
     pub(crate) unattached_uploads: UnattachedUploadTracker,
 }

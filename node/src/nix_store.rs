@@ -1,15 +1,10 @@
 //! Offers the paths in this machine's own Nix store (`/nix/store`) to the other members, and reads their NARs.
 //!
-//! A path is *offered* if members may fetch it from here. Its signatures set the *scope*: a public upstream's offers it
-//! to all members, and a cache's to that cache's readers. This node signs a *local build* on request. The *audience*
-//! narrows the scope: a path that private caches have had is only for their readers. The *inventory* lists the offered
-//! paths by scope. All of this blocks on the disk, and never writes to the Nix store.
+//! A path is *offered* if members may fetch it from here. Its signatures set the scope: a public upstream's offers it
+//! to all members, and a cache's to that cache's readers. This node signs a local build on request. The path's audience
+//! narrows the scope.
 //!
-//! - `catalog` looks up valid paths (`entry`, `reader`) in Nix's `database`, or else at its `daemon` (`session`).
-//! - `switch` turns sharing on, `rules` chooses the paths, and `inventory` lists them in a `filter` for the members.
-//! - `refresh` and `scan` keep that current. `build_count` and `missing_references` report on it.
-//! - `shared_builds` withholds the local builds that `push_policy` would not push, judging by their `derivation`.
-//! - `checks` verifies a path's files, `dump` and `archive` make its NAR, and `file_offsets` aligns two versions.
+//! All of this blocks on the disk, and never writes to the Nix store.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -178,8 +173,8 @@ impl LocalNixStore {
         self.may_serve(cache, &info).then_some(info)
     }
 
-    /// Whether an automatic push would leave this build out, or an input was private or *quarantined* (removed as bad).
-    /// A build that is not a package, such as a dotfile, is left out unless an offered path refers to it.
+    /// Whether an automatic push would leave this build out, or an input was private or quarantined. A build that is
+    /// not a package, such as a dotfile, is left out unless an offered path refers to it.
     fn withholds_build(
         &self,
         rules: &OfferRules,
@@ -278,7 +273,7 @@ impl LocalNixStore {
     }
 
     /// Compares a path's files with `info`. It also protects the path from Nix's garbage collector for some seconds, so
-    /// call it before reading each 512 KiB piece of the NAR.
+    /// call it before reading each piece of the NAR.
     pub(crate) fn check(&self, info: &PathInfo, check: CheckLevel) -> CheckOutcome {
         self.catalog.protect(&info.path);
         self.checks.check(&self.catalog, info, check)
@@ -436,8 +431,8 @@ impl LocalNixStore {
         self.rules_with(caches, self.switch.shares_builds() == Some(true))
     }
 
-    /// Builds the rules. They trust the names of keys, and a *tenant* (an outsider with caches on this node) can choose
-    /// any name. So a tenant's cache is omitted, unless this machine's Nix trusts it or it signs the local builds.
+    /// Builds the rules. They trust the names of keys, and a tenant can choose any name. So a tenant's cache is
+    /// omitted, unless this machine's Nix trusts it or it signs the local builds.
     fn rules_with(&self, caches: &CacheRegistry, shares_builds: bool) -> OfferRules {
         let mut used: Vec<_> = caches.snapshot().values().cloned().collect();
         self.privacy.retain_used(&mut used);
@@ -523,5 +518,5 @@ fn list_offered_paths(
 
 /// The largest NAR that is searched for chunks or used as a delta base. A client waits while it is cut into chunks.
 pub(crate) const SEARCHED_LEN_MAX: u64 = 1 << 30;
-/// At most this many versions of a package (its *family*) are tried as a source of chunks or as a delta base.
+/// At most this many paths of a family are tried as a source of chunks or as a delta base.
 const FAMILY_LEN_MAX: usize = 4;

@@ -1,9 +1,7 @@
 //! The on-disk format of the queue of builds to push, and the node's checks on its progress.
 //!
-//! Nix's post-build-hook appends to the queue. A *worker*, a process of the CLI, pushes from it in *turns*, during each
-//! of which it holds [`LOCK_FILE`]. The node only reads the queue, and removes old garbage collector [`roots`]. A path
-//! is *held back* ([`hold_back`]) while it depends on a private or a quarantined (removed as bad) path.
-//! [`dropped`] and [`kept_local`] record unpushed builds, and [`reservations`] those that `attic-node exec` will push.
+//! Nix's post-build-hook appends to the queue. A worker, which is a process of the CLI, pushes from it in turns, during
+//! each of which it holds [`LOCK_FILE`]. The node only reads the queue, and removes old garbage collector [`roots`].
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, TryLockError};

@@ -1,10 +1,9 @@
-//! Tracks this machine's *claims* for `build-once`: its announcements that it runs a build, for which other members
-//! then wait. A claim is *proposed* to them, and *confirmed* unless one of them claims the build too. It must be
-//! *finished* when they can fetch the outputs, and *released* (withdrawn) when they never will.
+//! Tracks this machine's claims for `build-once`. A claim is proposed to the other members, and confirmed unless one of
+//! them claims the build too. It must be finished when they can fetch the outputs, and released when they never will.
 //!
 //! Nix's build hook reports the running builds. Their outputs reach the members in one of two ways: they are offered
 //! straight from the Nix store if this node shares its builds from there, and otherwise go through the push queue to a
-//! cache. The push's *filter* excludes paths by name or size, and the node's *push policy* may withhold others.
+//! cache. The push's filter excludes paths by name or size, and the node's push policy may withhold others.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;

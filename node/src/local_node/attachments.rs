@@ -1,7 +1,7 @@
 //! Tracks uploaded build logs, realisations and debug links until a background search (`jobs/attach.rs`) has found
 //! the store paths that they belong to.
 //!
-//! A realisation names its path. A log names only a derivation, so finding its paths takes a scan. A *debug link* leads
+//! A realisation names its path. A log names only a derivation, so finding its paths takes a scan. A debug link leads
 //! from a build id to a file in a NAR, and is announced to the cluster once that NAR's path is known.
 
 use std::collections::BTreeSet;

@@ -1,6 +1,5 @@
-//! Opens the *base* of a delta: an older, similar NAR against which a newer one is encoded or decoded. Reads block on
-//! the disk. No rights are checked here: see [`delta_bases`](crate::cluster::requests::delta_bases). The node's store
-//! cuts a NAR into content-defined *chunks*, listed in its *manifest*. A *region* is a range of the uncompressed base.
+//! Opens the base of a delta. Reads block on the disk. No rights are checked here: see
+//! [`delta_bases`](crate::cluster::requests::delta_bases).
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -89,8 +88,8 @@ impl DeltaBase {
         }
     }
 
-    /// Finds the region that matches piece `number` (512 KiB each) of a newer NAR. This goes by file names, which only
-    /// a base in the Nix store has.
+    /// Finds the region that matches piece `number` of a newer NAR. This goes by file names, which only a base in the
+    /// Nix store has.
     pub(crate) fn piece_region(&self, newer: &CheckedPath, number: u64) -> Option<BaseRegion> {
         match &self.storage {
             BaseStorage::NixStore(checked) => newer.region_in(checked, number),

@@ -1,5 +1,5 @@
-//! Remembers the paths removed from caches that no cluster shares, so that a later import does not bring them back. A
-//! *quarantine* is the removal of a bad path, which automatic pushes must not undo either. Methods block on the disk.
+//! Remembers the paths removed from caches that no cluster shares, so that a later import does not bring them back.
+//! Automatic pushes must not undo a quarantine either. Methods block on the disk.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -12,7 +12,7 @@ use crate::sys::file::{FileError, FileSecrecy, make_dir, read_list, remove_file,
 
 /// Paths, each with the time of its quarantine in seconds since 1970.
 pub(crate) type QuarantineTimes = BTreeMap<StorePathHash, u64>;
-/// For some paths, the NARs that were quarantined, each as the time and the first 8 bytes of its hash (its *tag*).
+/// For some paths, the NARs that were quarantined, each as the time and the first 8 bytes of its hash (its tag).
 pub(crate) type QuarantinedVersions = BTreeMap<StorePathHash, Vec<(u64, NarTag)>>;
 
 /// The files of removed paths. Each cache has one with a hash part on each line, newest first. A second file lists the

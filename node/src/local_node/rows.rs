@@ -1,5 +1,5 @@
-//! Iterates over the paths that this node stores for a cache. Each *row* is one path's metadata in the node's store.
-//! Rows are read a page at a time, in the order of their hashes, so a large cache takes little memory.
+//! Iterates over the paths that this node stores for a cache. Rows are read a page at a time, in the order of their
+//! hashes, so a large cache takes little memory.
 
 use attic_store::StoreError;
 use attic_store::record::PathRow;

@@ -1,6 +1,6 @@
-//! The node stores NARs as content-defined *chunks*. While a NAR is pushed or downloaded, *seeding* looks for its
-//! chunks in this machine's `/nix/store` and copies them into the node's own store, so that they need not cross the
-//! network. It happens only while the operator shares that Nix store with the cluster.
+//! While a NAR is pushed or downloaded, *seeding* looks for its chunks in this machine's `/nix/store` and copies them
+//! into the node's own store, so that they need not cross the network. It happens only while the operator shares that
+//! Nix store with the cluster.
 
 use std::time::{Duration, Instant};
 
@@ -30,7 +30,7 @@ impl LocalNode {
             return None;
         }
         let find = self.nix_store.chunk_reader_for(&self.caches, cache, path)?;
-        // A chunk is stored as a zstd *frame*. These stay uncompressed, since `put_frames` compresses them in parallel.
+        // The chunks stay uncompressed, since `put_frames` compresses them in parallel.
         let mut encoder = FrameEncoder::uncompressed();
         let in_time = |_: &_| started.elapsed() < TIME_MAX;
         for batch in missing.chunks(BATCH_LEN).take_while(in_time) {

@@ -1,5 +1,5 @@
-//! Reads any range of a store path's NAR directly from the path's files, without storing the NAR. Blocks on the disk.
-//! A NAR consists of the files' contents and of *framing*: the names, types, lengths and padding between them.
+//! Reads any range of a store path's NAR directly from the path's files, without storing the NAR. Blocks on the disk. A
+//! NAR consists of the files' contents and of framing: the names, types, lengths and padding between them.
 
 use std::cell::RefCell;
 use std::fs::File;
@@ -15,7 +15,7 @@ use attic_store::{NarHash, Sha256};
 use crate::nix_store::dump::{DumpError, dump_framing};
 use crate::nix_store::file_offsets::FileOffsets;
 
-/// Members exchange a NAR in pieces of this length; only the last is shorter.
+/// Members exchange a NAR from a Nix store in *pieces* of this length; only the last is shorter.
 pub(crate) const PIECE_LEN: u64 = 512 << 10;
 
 pub(crate) fn piece_range(number: u64, nar_size: u64) -> Range<u64> {

@@ -1,8 +1,8 @@
 //! Counts the local builds that other members can really fetch, for the node's status. Blocks on the disk.
 //!
-//! The *inventory*, the list of paths that this machine's Nix store offers, has all local builds. Whether one may
-//! really leave the machine (the *push policy*) is checked only when a member requests it. Checking all takes seconds,
-//! so the count keeps its results, and does a short step after each refresh of the inventory.
+//! The inventory has all local builds. Whether the push policy lets one leave the machine is checked only when a member
+//! requests it. Checking all takes seconds, so the count keeps its results, and does a short step after each refresh of
+//! the inventory.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -24,8 +24,8 @@ impl LocalNixStore {
         {
             let inputs = BadInputsVersion::new(&self.privacy.now(), id);
             let version = Some((inputs, self.builds.is_packages_only()));
-            // The results are void if a path may have become private or *quarantined* (removed as bad), or if the push
-            // option `--packages-only`, which sends only builds from source code, has changed.
+            // The results are void if a path may have become private or quarantined, or if `--packages-only` has
+            // changed.
             if count.version != version {
                 count.version = version;
                 let evaluated = std::mem::take(&mut count.is_offered);

@@ -56,12 +56,13 @@ impl Drop for KeepOpenGuard<'_> {
 pub(super) struct CatalogVersion {
     store: FileStamp,
     database: FileStamp,
-    /// The length and modification time of the write-ahead log, unless it is empty. A [`FileStamp`] (inode, length and
-    /// change time) would change whenever Nix merely opens the database.
+    /// The length and modification time of the write-ahead log, unless it is empty. A [`FileStamp`] would change
+    /// whenever Nix merely opens the database.
     log: Option<(u64, SystemTime)>,
 }
 
-/// Tells [`ValidPathCatalog::each`] whether an entry may be cached, or must be read again in case it gets new signatures.
+/// Tells [`ValidPathCatalog::each`] whether an entry may be cached, or must be read again in case it gets new
+/// signatures.
 #[derive(PartialEq)]
 pub(super) enum EntryCacheability {
     Final,

@@ -1,8 +1,8 @@
 //! Checks the files of a path in the Nix store against Nix's recorded NarSize or NarHash before the path is served, and
 //! caches the outcome. Blocks on the disk.
 //!
-//! Members fetch a NAR in *pieces* of 512 KiB. A path is hashed once, and each piece's checksum then shows that it has
-//! not changed. To save traffic, a NAR can also supply content-defined *chunks*, or be the *base* of a delta.
+//! A path is hashed once, and each piece's checksum then shows that it has not changed. To save traffic, a NAR can also
+//! supply chunks, or be the base of a delta.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io::ErrorKind;

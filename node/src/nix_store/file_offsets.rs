@@ -1,5 +1,5 @@
-//! Estimates where a 512 KiB piece of a NAR lies in an older version of the same package, by matching file names.
-//! A member that has the older NAR then needs only a *delta*: the piece, compressed against that region of this *base*.
+//! Estimates where a piece of a NAR lies in an older version of the same package, by matching file names. A member that
+//! has the older NAR then needs only a delta against that region.
 
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};

@@ -1,5 +1,6 @@
-//! A compact set of store paths, by which a member tells the others what its Nix store offers. It is a binary fuse
-//! filter of about 9 bits a path, plus the changes since that was built. One absent path in 256 is a false positive.
+//! A *filter* is a compact set of store paths, by which a member tells the others what its Nix store offers. It is a
+//! binary fuse filter of about 9 bits a path, plus the changes since that was built. One absent path in 256 is a false
+//! positive.
 //!
 //! Members download the filter once, by its hash. After small changes they need only a new [`FilterSummary`].
 //! The key of a path is the first 8 bytes of its hash.

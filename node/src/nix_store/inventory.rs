@@ -1,6 +1,6 @@
-//! A snapshot of the paths that this machine's Nix store offers to other members, in about 40 bytes a path.
-//! For each *scope* (all members, or the readers of one cache) it has a compact probabilistic *filter*, which those
-//! members download. It also finds the other versions of a package, its *family*, which can be the bases of deltas.
+//! The *inventory* is a snapshot of the paths that this machine's Nix store offers, in about 40 bytes a path. It has a
+//! filter for each scope, which the scope's members download. It also finds a path's family, which can supply the bases
+//! of deltas.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -18,7 +18,7 @@ use crate::nix_store::rules::{OfferRules, OfferScope};
 
 #[derive(Default)]
 pub(crate) struct OfferInventory {
-    /// For each scope, its set of paths and the *keys* (8 bytes of each path's hash) from which its filter was built.
+    /// For each scope, its set of paths and the keys from which its filter was built.
     sets: BTreeMap<OfferScope, (ApproximatePathSet, Arc<[u64]>)>,
     /// All offered paths, sorted by [`StorePath::family`]. Each family keeps the order of Nix's database: old to new.
     paths: Vec<(u64, StorePathHash)>,

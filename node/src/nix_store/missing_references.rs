@@ -1,4 +1,4 @@
-//! A diagnosis for a machine that *offers* its own builds to other members, straight from its Nix store. It finds the
+//! A diagnosis for a machine that offers its own builds to other members, straight from its Nix store. It finds the
 //! paths that those builds refer to, but that are neither offered nor in the cache that signs the builds. A member that
 //! fetches such a build has to get them elsewhere. Blocks on the disk.
 

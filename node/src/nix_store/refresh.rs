@@ -1,6 +1,5 @@
-//! Keeps the *inventory*, the list of paths that this machine's Nix store offers to other members, up to date. A worker
-//! calls `refresh` every second. It scans the store again when its [`ScanInputs`] change: the *catalog* (Nix's list of
-//! valid paths), the rules for what to offer, or the set of private paths. Blocks on the disk.
+//! Keeps the inventory up to date. A worker calls `refresh` every second. It scans the store again when its
+//! [`ScanInputs`] change: the catalog, the rules for what to offer, or the set of private paths. Blocks on the disk.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -16,8 +15,8 @@ impl LocalNixStore {
         self.is_shared() || self.config.pause_when.is_some()
     }
 
-    /// Rebuilds the inventory if necessary, and closes an unneeded *session* (connection) with the Nix daemon. It costs
-    /// only a few system calls while nothing has changed.
+    /// Rebuilds the inventory if necessary, and closes an unneeded connection to the Nix daemon. It costs only a few
+    /// system calls while nothing has changed.
     pub(crate) fn refresh(&self, caches: &CacheRegistry) {
         let mut scan = self.scan.lock();
         // A path that was found damaged gets another chance once it has changed on disk.
@@ -39,7 +38,7 @@ impl LocalNixStore {
         self.catalog.close_idle_session();
     }
 
-    /// The *probe*: runs the pause command, and records for the status whether the Nix daemon refuses this user.
+    /// Runs the pause command, and records for the status whether the Nix daemon refuses this user.
     fn run_periodic_checks(&self) {
         if let Some(command) = &self.config.pause_when {
             self.switch.run_pause_command(command);

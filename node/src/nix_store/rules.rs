@@ -1,5 +1,5 @@
-//! Decides which paths of this machine's Nix store other members may fetch (are *offered*), and which members. No I/O.
-//! A path's [`Audience`] narrows that: one that a private cache has had is only for that cache's readers.
+//! Decides which paths of this machine's Nix store are offered, and to which members. Does no I/O. A path's
+//! [`Audience`] narrows that: one that a private cache has had is only for that cache's readers.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

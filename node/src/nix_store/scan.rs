@@ -1,6 +1,5 @@
-//! The state that decides when `refresh.rs` scans the Nix store again to rebuild the *inventory*, the list of paths
-//! that other cluster members may fetch. A *probe* tests access to the Nix daemon, and runs the operator's command
-//! `nix-store.pause-when`, which can pause the sharing.
+//! The state that decides when `refresh.rs` scans the Nix store again to rebuild the inventory, and when it probes the
+//! Nix daemon and runs `nix-store.pause-when`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};

@@ -1,6 +1,6 @@
 //! Other members can fetch this machine's builds straight from its Nix store. This withholds those that an automatic
 //! push would not send either: development shells, some builds that are not packages (they may contain secrets), and
-//! builds with a *bad input*, one that is private or was quarantined (removed as bad). Blocks on the Nix store.
+//! builds with a private or quarantined input. Blocks on the Nix store.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -31,7 +31,8 @@ pub(super) struct SharedBuildFilter {
     clean_builds: Mutex<SafeInputBuildCache>,
 }
 
-/// The builds that were found to have no bad input. They are cached, since one transfer takes several requests.
+/// The builds that were found to have no private or quarantined input. They are cached, since one transfer takes
+/// several requests.
 #[derive(Default)]
 struct SafeInputBuildCache {
     version: Option<BadInputsVersion>,

@@ -1,5 +1,5 @@
 //! The switch that lets other members fetch from this machine's Nix store. It combines the configuration, the choices
-//! that `attic-node share` saves in a file, and the *hook*: the command `nix-store.pause-when`. Blocks on the disk.
+//! that `attic-node share` saves in a file, and the command `nix-store.pause-when`. Blocks on the disk.
 
 use std::path::PathBuf;
 use std::process::{Command, Stdio};

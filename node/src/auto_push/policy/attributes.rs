@@ -1,8 +1,5 @@
 //! The inputs of the policy for automatic pushes: the options of a push, and the attributes of each of its paths.
 //! `gather.rs` fills them in, and `rules.rs` decides from them. Paths refer to each other by their index in one list.
-//!
-//! The policy keeps private and *quarantined* paths (removed as bad) from being published by accident: a build that
-//! needs one is *held back* in the queue. An *upstream* is an external binary cache, and a *shell* a development shell.
 
 /// The command that pushes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,7 +38,7 @@ pub struct PathAttributes {
     /// Whether it is an empty file or directory without references, as the result of a test is.
     pub is_empty: bool,
     /// Whether it is small text with known inputs, such as a setup hook. If it was made only from such text and public
-    /// paths, it is *tooling*. Many projects share that, so it holds no build back even if a private cache has it.
+    /// paths, it is tooling. Many projects share that, so it holds no build back even if a private cache has it.
     pub may_be_tooling: bool,
     /// Whether the derivation of a shell names it, perhaps through other builds that are not packages.
     pub is_used_by_shell: bool,

@@ -1,9 +1,9 @@
 //! Gathers the [`PathAttributes`] from which an automatic push decides what to send. It must not publish a build that
-//! was made with a private or *quarantined* (removed as bad) path, so inputs are gathered too. Blocks on the Nix store.
+//! was made with a private or quarantined path, so inputs are gathered too. Blocks on the Nix store.
 //!
 //! It works in rounds. The caller looks up the paths of a round at the node, by a request or directly, and passes a
-//! [`PathCacheStatus`] for each. The next round is the inputs of the paths that are not yet *published* (in the cache
-//! or an upstream). A path's `valid` is Nix's metadata for it, or `None` if Nix has deleted or replaced its contents.
+//! [`PathCacheStatus`] for each. The next round is the inputs of the paths that neither the cache nor an upstream has
+//! yet. A path's `valid` is Nix's metadata for it, or `None` if Nix has deleted or replaced its contents.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -37,9 +37,9 @@ pub struct PathCacheStatus {
 pub struct AttributeGatherer {
     /// All paths with their attributes: first the closure of the push, then the build inputs that were found so far.
     pub inputs: InputGraph,
-    /// The keys of the public *upstreams*: external binary caches such as cache.nixos.org.
+    /// The keys of the public upstreams.
     pub upstream: UpstreamKeys,
-    /// The builds that the command `exec` or `ci` (a *job*) has reserved to push itself, perhaps to a private cache.
+    /// The builds that `exec` or `ci` has reserved to push itself, perhaps to a private cache.
     pub reservations: Option<ExecReservations>,
     push: PushOptions,
     /// The number of paths at the start of `inputs` that are the closure of the push.
@@ -150,7 +150,7 @@ impl AttributeGatherer {
     }
 
     /// Development shells may contain secrets, and are not pushed. This marks the queued builds that one uses and that
-    /// are not *packages* built from source code (`stays_with_shell` tests that), so that they are left out too.
+    /// are not packages (`stays_with_shell` tests that), so that they are left out too.
     fn find_files_of_shells<S: NixStoreReader>(
         &mut self,
         store: &S,
@@ -170,10 +170,10 @@ impl AttributeGatherer {
         Ok(())
     }
 
-    /// Marks the paths that an upstream has signed as public, unless they are known to be private. Their references
-    /// are public too if they are content-addressed, since the upstream must have those with the very same contents.
-    /// Verifying all signatures would slow each push, so it is done only if the path or a reference is *suspect*: it
-    /// could keep a build from being sent. A source directory (`Tree`) can do that to a shell that refers to it.
+    /// Marks the paths that an upstream has signed as public, unless they are known to be private. Their references are
+    /// public too if they are content-addressed, since the upstream must have those with the very same contents.
+    /// Verifying all signatures would slow each push, so it is done only if the path or a reference could keep a build
+    /// from being sent. A source directory (`Tree`) can do that to a shell that refers to it.
     fn verify_upstream_signatures(&mut self, store: &impl NixStoreReader) {
         let store_dir = store.store_dir();
         let all = &mut self.inputs.paths;

@@ -1,7 +1,7 @@
-//! Finds the paths that builds were made with, so that an automatic push can keep a build in its queue (*hold it back*)
-//! if one was private or *quarantined* (removed as bad). References are not enough: a linker can copy from an input and
-//! keep no reference. The search ends at *published* paths, which the cache or an external *upstream* cache has. It
-//! goes in *rounds*, between which the caller finds out which of the new paths are published. Blocks on the Nix store.
+//! Finds the paths that builds were made with, so that an automatic push can hold a build back if one was private or
+//! quarantined. References are not enough: a linker can copy from an input and keep no reference. The search ends at
+//! published paths, which the cache or an upstream has. It goes in rounds, between which the caller finds out which of
+//! the new paths are published. Blocks on the Nix store.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;

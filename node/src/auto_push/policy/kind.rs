@@ -1,7 +1,6 @@
-//! Classifies a store path ([`PathKind`]) by its derivation and files, for automatic pushes. A *package* is built from
-//! source code, and is safe to send. A development *shell* or another build, such as a dotfile, may contain secrets.
-//! A build with a private input is *held back* from the push, unless that input is *tooling*: small text, such as a
-//! setup hook, that many projects share. The functions here do blocking I/O on the Nix store.
+//! Classifies a store path ([`PathKind`]) by its derivation and files, for automatic pushes. A package is safe to send.
+//! A development shell or another build, such as a dotfile, may contain secrets. A build with a private input is held
+//! back, unless that input is tooling. Blocks on the Nix store.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

@@ -1,6 +1,6 @@
 //! Decides inside the node whether a build of this machine may be published, with the same rules as the service that
-//! pushes the *queue* of new builds. They keep back development shells, and builds with a private or *quarantined*
-//! (removed as bad) input. Unlike that service, the node looks the inputs up directly. Blocks on the Nix store.
+//! pushes the queue of new builds. They keep back development shells, and builds with a private or quarantined input.
+//! Unlike that service, the node looks the inputs up directly. Blocks on the Nix store.
 
 use std::fs;
 use std::path::Path;
@@ -67,7 +67,7 @@ impl BuildEvaluator<'_> {
         Ok(gatherer.decide().swap_remove(0))
     }
 
-    /// Finds whether an input is private, quarantined or *published*: in a public cache, or signed by an external one.
+    /// Finds whether an input is private, quarantined or published (in a public cache, or signed by an external one).
     fn look_up(&self, input: &BuildInput, upstream: &UpstreamKeys) -> PathCacheStatus {
         // The lookups need an id, which only a cache of the cluster has. The default status keeps no build back.
         let Some(id) = self.cache.settings.shared_as else {
@@ -83,7 +83,7 @@ impl BuildEvaluator<'_> {
         }
     }
 
-    /// An input is private if its *audience* (those who may see it) excludes the readers of the cache `id`.
+    /// An input is private if its audience excludes the readers of the cache `id`.
     fn privacy_of(&self, id: CacheId, input: &BuildInput) -> PathPrivacy {
         // A push to a private cache publishes nothing, so private inputs do not matter there.
         if self.route == DeliveryRoute::Queue && !self.cache.settings.public {

@@ -38,7 +38,7 @@ impl<'a, S: NixStoreReader> PackageDetector<'a, S> {
         PackageDetector { store, known }
     }
 
-    /// Succeeds if the derivation builds a package. The caller must have ruled out a *download* (a fixed-output one).
+    /// Succeeds if the derivation builds a package. The caller must have ruled out a fixed-output derivation.
     pub(super) fn check(&mut self, derivation: &str) -> Result<(), NoPackageReason> {
         // Nixpkgs sets `preferLocalBuild` on trivial builds, such as those that write a configuration file.
         if prefers_local(derivation) {
@@ -132,7 +132,7 @@ impl<'a, S: NixStoreReader> PackageDetector<'a, S> {
         if !input_derivations.is_empty() {
             return InputOrigin::Evaluation;
         }
-        // Without input derivations, this may be a *resolved* derivation, in which Nix has replaced content-addressed
+        // Without input derivations, this may be a resolved derivation, in which Nix has replaced content-addressed
         // inputs by their outputs and lists them as sources. Only the path's deriver can tell.
         let Some(valid) = self.query(path) else {
             return InputOrigin::Unknown;

@@ -1,5 +1,5 @@
-//! A *quarantine* removes a bad path from a cache, and keeps automatic pushes from bringing it back. This decides
-//! whether this machine's copy is still the bad one, which is *held back* in the push queue, or a new build to send.
+//! Decides whether this machine's copy of a quarantined path is still the bad one, which is held back, or a new build
+//! to send.
 
 use crate::api::quarantine::Quarantine;
 use crate::auto_push::policy::attributes::QuarantineMatch;

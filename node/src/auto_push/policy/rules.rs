@@ -1,12 +1,12 @@
 //! Decides whether an automatic push sends a path, leaves it out, or holds it back in the queue. Does no I/O.
 //!
-//! The aim is to publish nothing private or *quarantined* (removed as bad) by accident, nor anything that refers to it
-//! or was built with it. Paths refer to each other by their index in the slice that [`decide`] gets.
+//! The aim is to publish nothing private or quarantined by accident, nor anything that refers to it or was built with
+//! it. Paths refer to each other by their index in the slice that [`decide`] gets.
 //!
-//! A *package* is built from source code. Other builds, development *shells* and local source *trees* may contain
-//! secrets. A *job* is a push by `exec` or `ci`, whose user has named the build, so it is treated more leniently. A job
-//! *reserves* its builds against other pushers. An *upstream* is an external cache such as cache.nixos.org. A *source
-//! of upstream* is a content-addressed path that a path signed by a public upstream refers to, so it is public too.
+//! Development shells, local source trees and builds that are not packages may contain secrets. A *job* is a push by
+//! `exec` or `ci`, whose user has named the build, so it is treated more leniently. A job reserves its builds against
+//! other pushers. A *source of upstream* is a content-addressed path that a path signed by a public upstream refers to,
+//! so it is public too.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -256,8 +256,8 @@ impl DecisionGraph<'_> {
         }
     }
 
-    /// Leaves out the paths that nothing needs. Packages, for example, are worth sending *alone*, while most sources
-    /// go only with a sent path that refers to them. So a shell is left out, but the packages in its closure are sent.
+    /// Leaves out the paths that nothing needs. Packages, for example, are worth sending alone, while most sources go
+    /// only with a sent path that refers to them. So a shell is left out, but the packages in its closure are sent.
     fn drop_unneeded(&mut self) {
         let paths = self.paths;
         let action = |index: usize| self.decisions[index].action;
@@ -407,7 +407,7 @@ impl PathAttributes {
         is_private && !self.is_source_of_upstream
     }
 
-    /// Whether the contents are no secret. A path is *published* if the target cache or an upstream has it.
+    /// Whether the contents are no secret.
     fn is_public(&self) -> bool {
         let is_private = matches!(self.privacy, PathPrivacy::Private { .. });
         self.is_source_of_upstream

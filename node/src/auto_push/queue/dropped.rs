@@ -1,8 +1,8 @@
 //! Counts, for `status`, the builds that left the queue of automatic pushes without being pushed.
 //!
 //! **Shape** of `dropped/`: a file for each day, named by the days since 1970, with a byte for each build. So hooks and
-//! workers can add to it without a lock, and it stays small. A build that `attic-node exec` has *reserved*, to push it
-//! to a private cache itself, is an empty file in `reserved/`, named by its hash, until such a cache has it.
+//! workers can add to it without a lock, and it stays small. A build that `attic-node exec` has reserved for a private
+//! cache is an empty file in `reserved/`, named by its hash, until such a cache has it.
 
 use std::fs::{self, File};
 use std::io::{self, Write};

@@ -1,5 +1,5 @@
-//! Why an automatic push has *held back* a path, that is, left it in the queue because of a private or a quarantined
-//! (removed as bad) path. The cause is saved with the entry, and also as a sentence, which older versions parse.
+//! An automatic push *holds back* a path, that is, leaves it in the queue, while it is or depends on a private or
+//! quarantined path. The cause is saved with the entry, and also as a sentence, which older versions parse.
 
 use attic_store::StorePath;
 use serde::{Deserialize, Serialize};

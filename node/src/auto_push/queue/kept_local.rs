@@ -1,5 +1,5 @@
-//! With `--packages-only`, automatic pushes skip the builds that are not made from source code, since those may contain
-//! secrets. This records such builds for a week in the push queue's directory, for `status` and `queue list`.
+//! With `--packages-only`, automatic pushes skip the builds that are not packages, since those may contain secrets.
+//! This records such builds for a week in the push queue's directory, for `status` and `queue list`.
 //!
 //! **Shape** of `stayed/`: a file for each day, named by the days since 1970, with one build on each line. Up to 0.8.0,
 //! a line had only the hash. A later package may refer to a listed build, which is then pushed after all.
