@@ -17,7 +17,8 @@
 //!
 //! 1. `http/serve.rs` accepts the connection, and `http.rs` routes the request and checks the right to read.
 //! 2. `http/narinfo.rs`, then `http/nar.rs`, respond from the store if the path is there.
-//! 3. Otherwise `fetch/resolve.rs` queries the sources in `fetch/source/`: `peers.rs`, `bucket.rs`, `nix_stores.rs`, `upstream.rs`.
+//! 3. Otherwise `fetch/resolve.rs` queries the sources in `fetch/source/`: `peers.rs`, `bucket.rs`, `nix_stores.rs`
+//!    and `upstream.rs`.
 //! 4. `fetch/download.rs` starts or joins the download. On another member, `serve_peers.rs` sends the bytes.
 //! 5. `fetch/download/verify.rs` checks them, while `fetch/download/reader.rs` passes them to Nix.
 //! 6. `fetch/download/store_queue.rs` stores the NAR, and `fetch/download/publish.rs` publishes its path.
@@ -35,16 +36,38 @@
 //!
 //! # Words to know
 //!
-//! - a **node** is one process ([`node::Node`]) with one data directory ([`data_dir`]) and a [`config::Config`];
-//! - each **member** of a cluster writes its changes, such as a **promise** to keep a path, to its own **log**. All
-//!   members read all logs, and merge them into the **directory**. A cluster may also have an S3 **bucket**;
-//! - a **cache** is a named set of store paths with its own key, priority and visibility, served under `/<name>/`;
-//! - a path is **published** when its narinfo is visible: after its NAR is stored, the claims about it
-//!   are checked against the bytes, and the cache has signed them;
-//! - a **push session** protects a client's uploads until they are published, and makes the client
-//!   prove possession of chunks it did not upload ([`api`]);
-//! - an **upstream** is an external binary cache queried for missing paths;
-//! - the **admin token**, created at the first start, authorizes every operation.
+//! The front pages of [`attic_store`] and [`attic_p2p`] explain the words of storage (chunk, pack, row) and of the
+//! cluster (member, log, directory, keeper). This crate adds its own.
+//!
+//! About caches and paths:
+//!
+//! - A **node** is one process ([`node::Node`]) with one data directory ([`config::data_dir`]) and a
+//!   [`config::Config`].
+//! - A **cache** is a named set of store paths with its own key, priority and visibility, served under `/<name>/`. It
+//!   is **shared** if the node's cluster has it, and **local** otherwise. Each member **adopts** a shared cache by
+//!   creating its own side of it. A **grant** is a record with one of the cache's keys, sealed to one recipient.
+//! - A path is **published** when its narinfo is visible: after its NAR is stored, the claims about it are checked
+//!   against the bytes, and the cache has signed them. In a shared cache, it is listed in a file, the **outbox**, until
+//!   it is announced.
+//! - A push **session** protects a client's uploads until they are published, and makes the client prove possession of
+//!   chunks it did not upload ([`api`]).
+//! - An automatic push sends the builds in the push queue ([`auto_push`]), optionally only the **packages**, which are
+//!   built from source code. A path is **held back** in the queue while it is, or needs, a private or quarantined path.
+//!
+//! About the sources of a missing path:
+//!
+//! - An **upstream** is an external binary cache, such as cache.nixos.org.
+//! - The **bucket** is the cluster's optional S3 storage.
+//! - A member may **offer** paths straight from its machine's Nix store, without a push ([`nix_store`]).
+//! - A source's **tier** is its network distance. Nearer sources are preferred.
+//!
+//! About clients:
+//!
+//! - The **admin token**, created at the first start, authorizes every operation.
+//! - Any other **token** carries rights on some caches. It names its user, the **subject**, and is signed by its
+//!   **issuer**, which is a node or a configured key. The issuer of a ticket is the administrator that made it.
+//! - A **tenant** is somebody outside the team whose token may create caches, but only of some names. These caches
+//!   affect only the machines that use them.
 //!
 //! # Layers
 //!
