@@ -40,11 +40,7 @@
 //! All times are seconds since the Unix epoch, and all sizes are bytes.
 //!
 //! Most submodules have the types of the routes that they are named after. Further routes are listed in [`cluster`],
-//! [`admins`] (members' rights, backups), [`tickets`] (passwords for joining), [`builds`] (Nix's build hook),
-//! [`inspect`] and [`diagnosis`] (read-only reports), [`own_builds`] (builds without a second copy) and [`sharing`]
-//! (offering the Nix store to members). [`wire`] encodes the binary bodies of a push, [`path_filter`] decides what a
-//! push leaves out, and [`command_hints`] adapts the commands in hints to the user's shell. `failure` is the server's
-//! error type, `report` converts the store's reports, and `defaults` and `text` are helpers for serde.
+//! [`admins`], [`tickets`], [`builds`], [`inspect`], [`diagnosis`], [`own_builds`] and [`sharing`].
 
 use serde::{Deserialize, Serialize};
 

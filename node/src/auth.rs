@@ -2,9 +2,6 @@
 //!
 //! Authentication needs only the `Authorization` header and cluster membership. It runs before any lookup, so a
 //! response to an unauthenticated caller cannot depend on stored data. `Services::rights` later resolves the rights.
-//!
-//! `token` issues and verifies client tokens, `key_files` loads the keys for that, and `token_store` lists the issued
-//! and revoked ones. `oidc` accepts the tokens of identity providers. `pushers` logs what each token's user has pushed.
 
 use std::fmt::{Debug, Formatter, Result as FmtResult};
 use std::path::Path;
@@ -38,13 +35,10 @@ pub(crate) struct AdminToken(blake3::Hash);
 /// The sender of a request, by its credentials.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Caller {
-    /// The admin token.
     Admin,
     /// A client token with a valid signature. Whether it was revoked is checked later.
     Token(Box<AuthToken>),
-    /// No credentials.
     Anonymous,
-    /// Invalid credentials.
     Invalid(TokenError),
 }
 
@@ -62,7 +56,7 @@ impl Caller {
         }
     }
 
-    /// Whether the caller is a *tenant*: an outsider whose token may create caches, but only of some names.
+    /// Whether the caller is a tenant: its token may create caches, but only of some names.
     pub(crate) fn is_tenant(&self) -> bool {
         let Self::Token(token) = self else {
             return false;

@@ -1,6 +1,4 @@
 //! Admin API types for changing administrators and the rights of members, and for backing a cluster up.
-//! A *member* is a node of the cluster. An *administrator* is one that has the *cluster key*, which signs memberships.
-//! A *ticket* is the password with which a machine joins. To *refound* is to replace the cluster by one with new keys.
 //!
 //! ```text
 //! PUT    peers/{node}/admin                   -> MemberRightsReply
@@ -56,7 +54,7 @@ pub struct MemberRightsReply {
     pub keys_to_rotate: Vec<String>,
 }
 
-/// The result of *redeeming* a ticket: a node that is a member already uses it to get the ticket's rights.
+/// The result of redeeming a ticket on a node that is a member already, to get the ticket's rights.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct TicketRedeemReply {
     /// Whether the ticket's rights have replaced the node's previous ones.
@@ -81,7 +79,6 @@ pub struct BackupText {
 
 impl BackupText {
     /// Returns the request that rebuilds this cluster from its S3 bucket; `None` if the text is no backup.
-    /// The backup's `genesis` is the cluster's founding record, from which its id is derived.
     pub fn rebuild_request(&self) -> Option<RestoreFromBucketRequest> {
         let ClusterBackup { key, genesis, .. } = self.backup.parse().ok()?;
         Some(RestoreFromBucketRequest {

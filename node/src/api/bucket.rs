@@ -1,6 +1,4 @@
 //! Admin API types for the cluster's S3 bucket: its status, its garbage collection, and the check of its server.
-//! A path is *durable* once it is in the bucket. Only *keepers*, the members with that role, write there.
-//! NARs are cut into *chunks*, which a *manifest* lists in order. Both are stored in large objects called *packs*.
 
 use attic_store::{CacheName, StorePathHash};
 use serde::{Deserialize, Serialize};

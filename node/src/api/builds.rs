@@ -1,6 +1,6 @@
 //! Messages between Nix's build hook and its node, with which `build-once` keeps members from repeating a build.
-//! Nix consults the hook before each build. The node then *claims* the build: it tells the other members that this
-//! machine runs it, so that they wait for the outputs instead of building them too.
+//! Nix consults the hook before each build. The node then claims the build, so that the other members wait for the
+//! outputs instead of building them too.
 //!
 //! ```text
 //! POST builds/advice    BuildAdviceRequest -> BuildAdvice

@@ -1,5 +1,4 @@
-//! Admin API types for caches, their settings and their signing keys. A cache is a named set of store paths with its
-//! own signing key. It is either local to this node, or *shared* with the other nodes of its cluster, the *members*.
+//! Admin API types for caches, their settings and their signing keys.
 
 use std::fmt::{Debug, Formatter, Result as FmtResult};
 
@@ -59,7 +58,7 @@ pub struct CacheView {
     /// may find incomplete closures.
     #[serde(default = "yes")]
     pub keep_references: bool,
-    /// Whether the cache belongs to a *tenant*, somebody outside the team. It affects only the machines that use it.
+    /// Whether the cache belongs to a tenant. Such a cache affects only the machines that use it.
     #[serde(default)]
     pub tenant: bool,
     /// Limit on the cache's NAR bytes, before deduplication; absent if unlimited. Set per node.

@@ -1,9 +1,4 @@
-//! Admin API types for the node's cluster: the nodes, called *members* or *peers*, that have caches in common.
-//!
-//! A node joins with a *ticket*, a kind of password, and gets a *certificate* of its membership. An *administrator* has
-//! the cluster key, which issues both. Each member writes its changes as *records* to a signed *log*, which all members
-//! copy in *segments*; to *announce* a path is to write its record. A member *keeps* a path once it has promised in its
-//! log to store it. A *keeper* is something else: a member that may write the cluster's S3 bucket.
+//! Admin API types for the node's cluster and its members.
 //!
 //! ```text
 //! GET    cluster                              -> ClusterView       404 outside a cluster
@@ -456,7 +451,7 @@ pub struct RevokeReply {
     /// Caches that it could write, and so can still sign for.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub keys_to_rotate: Vec<CacheName>,
-    /// Ids of the *open* tickets, which admit any number of nodes, with which it could join again under another id.
+    /// Ids of the open tickets with which it could join again under another id.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub open_tickets: Vec<String>,
     /// Whether it holds the cluster key.

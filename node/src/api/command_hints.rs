@@ -30,7 +30,7 @@ pub enum NodeLocation {
     RunByUser,
     /// At an address that the user has named.
     Endpoint,
-    /// At the address of the login with this name. A *login* is an endpoint and a token saved by `attic-node login`.
+    /// At the endpoint that `attic-node login` has saved under this name.
     Login(String),
 }
 

@@ -1,6 +1,4 @@
 //! Admin API types with which `doctor PATH` explains where a store path is, and why it is or is not served.
-//! A *holder* is a member that has announced that it stores the path. A member may also *offer* paths straight from its
-//! Nix store, without a push. An *upstream* is an external binary cache, such as cache.nixos.org.
 //!
 //! ```text
 //! GET caches/{name}/diagnosis/{hash} -> PathDiagnosis   needs the right to pull

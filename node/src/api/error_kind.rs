@@ -1,5 +1,4 @@
-//! The errors of a node's HTTP API, each with its status and its text for the manual. A *ticket* is the password with
-//! which a node joins a cluster, a *token* gives a client rights on caches, and the *bucket* is the cluster's S3 store.
+//! The errors of a node's HTTP API, each with its status and its text for the manual.
 
 /// Declares [`ErrorKind`], whose variants are also the names that clients see.
 macro_rules! kinds {

@@ -12,7 +12,6 @@ use crate::api::error_kind::ErrorKind;
 use crate::api::wire::WireError;
 use crate::sys::log::{chain, io_causes};
 
-/// A request that did not succeed.
 #[derive(Debug)]
 pub(crate) struct Failure {
     pub(crate) kind: ErrorKind,
@@ -54,7 +53,7 @@ impl Failure {
         &self.message
     }
 
-    /// Whether space has run out: on the disk, below the size cap (the limit on the node's store), or in a quota.
+    /// Whether space has run out: on the disk, below the size cap, or in a quota.
     pub(crate) fn is_disk_full(&self) -> bool {
         matches!(
             self.kind,

@@ -1,5 +1,5 @@
-//! Admin API types for garbage collection. A collection *expires* paths that were unused for their cache's retention
-//! period, *evicts* this node's copies to stay below its size cap, and frees space in *packs*, the files of NAR chunks.
+//! Admin API types for garbage collection. A collection expires paths that were unused for their cache's retention
+//! period, evicts this node's copies to stay below its size cap, and frees space in packs.
 
 use attic_store::{CacheName, StorePath};
 use serde::{Deserialize, Serialize};
@@ -53,7 +53,7 @@ pub struct GcReply {
     /// Result of collecting the bucket; absent if this node does not collect a bucket.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bucket: Option<bucket::BucketGcReply>,
-    /// Whether there is a bucket whose collection is left to *keepers*, the members that may write it.
+    /// Whether there is a bucket whose collection is left to the keepers.
     #[serde(default)]
     pub bucket_is_keepers: bool,
     /// Why the bucket was not collected.

@@ -52,7 +52,7 @@ impl Severity {
 pub struct SubstitutionSavings {
     /// When counting began: midnight UTC six days ago, or later on a new node.
     pub since: u64,
-    /// Derivations whose outputs Nix fetched, and that no upstream (an external binary cache) has signed.
+    /// Derivations whose outputs Nix fetched, and that no upstream has signed.
     pub builds: u64,
     /// The time that these builds took, as far as it is known.
     pub build_seconds: u64,
@@ -73,7 +73,7 @@ impl SubstitutionSavings {
     }
 }
 
-/// The health report that a *member* (a node of a cluster) sends to an *administrator* (one that has the cluster key).
+/// The health report that a member sends to an administrator.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct HealthReport {

@@ -5,7 +5,7 @@
 //! POST caches/{name}/sample           -> StorePath          makes a test path for Nix to fetch; for readers
 //! GET  caches/{name}/search?q=<text>  -> SearchResults      needs the right to pull; pages with `after`
 //! GET  caches/{name}/paths/{hash}     -> PathReport         needs the right to pull
-//! GET  caches/{name}/lifetimes        -> Lifetimes          needs the right to pull
+//! GET  caches/{name}/lifetimes        -> LifetimesByPath    needs the right to pull
 //! GET  pushes                         -> [RecentPush]       of the caches that the token may pull
 //! GET  traffic                        -> [HourlyTraffic]    the last 24 hours, oldest first
 //! GET  gc/next                        -> GcReply            a dry run on this node's disk
@@ -122,7 +122,6 @@ pub struct OperationProgress {
     pub total: u64,
 }
 
-/// A store path with the size of its NAR.
 #[derive(Serialize)]
 pub(crate) struct SizedPath {
     pub(crate) path: StorePath,
@@ -170,8 +169,8 @@ pub struct PathStorageDetails {
     pub lifetime: PathLifetime,
 }
 
-/// The paths and *pins* (names that protect a closure from expiry) that keep a path in its cache. Only the admin sees
-/// the pins that were not published to the cache's readers.
+/// The paths and pins that keep a path in its cache. Only the admin sees the pins that were not published to the
+/// cache's readers.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct PathLifetime {
     /// The number of its pins, and of the cache's other paths that refer to it, on any member.

@@ -1,6 +1,5 @@
-//! Reports the builds that would be lost with this machine. A build is *safely copied* once the cluster's S3
-//! bucket has it, or a server has promised to keep it. A *server* is a member that keeps a copy of every path
-//! (`mesh.copies = "all"`). Where a cache has none, and on a server itself, any other member will do.
+//! Reports the builds that would be lost with this machine. A build is *safely copied* once the bucket has it, or a
+//! server has promised to keep it. Where a cache has no server, and on a server itself, any other member will do.
 //!
 //! ```text
 //! POST push/copies  ReplicationQuery -> UnreplicatedBuilds  409 if no copy can ever be made
@@ -58,7 +57,7 @@ pub enum ServerCopyState {
 pub enum OnlyHereReason {
     /// It waits for its push.
     Queued,
-    /// It stays in the push queue, because it is private or quarantined (removed as bad), or needs such a path.
+    /// It stays in the push queue, because it is private or quarantined, or needs such a path.
     HeldBack,
     /// No member with the cache's signing key is online.
     NoSigner,

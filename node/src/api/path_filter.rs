@@ -1,5 +1,5 @@
-//! Decides which paths a push leaves out: those that an *upstream* (an external cache such as cache.nixos.org) has, and
-//! those that a [`PathFilter`] excludes. The pusher, `build-once` and `doctor` all use this module, which does no I/O.
+//! Decides which paths a push leaves out: those that an upstream has, and those that a [`PathFilter`] excludes. The
+//! pusher, `build-once` and `doctor` all use this module, which does no I/O.
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
 //! Admin API types for listing and removing the paths of a cache. A shared cache's paths may be stored on this node, on
-//! other members of its cluster, or in the cluster's S3 bucket. A *pin* is a name that protects a path's closure.
+//! other members of its cluster, or in the bucket.
 
 use std::collections::BTreeMap;
 
@@ -107,7 +107,7 @@ pub struct RemoveRequest {
     pub quarantine: bool,
 }
 
-/// Lists the paths that were pushed to a cache, on any member, with the tokens of one *subject* (a token's user).
+/// Lists the paths that were pushed to a cache, on any member, with the tokens of one subject.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PathsByPusherRequest {

@@ -1,6 +1,6 @@
-//! The JSON messages of a push: the client sends a plan, uploads the missing *chunks* (parts of NARs, named by their
-//! hash) in a session, and commits the paths. The binary bodies are in `wire.rs`. For chunks that the node has already,
-//! the client proves that it has their bytes too, so that knowing a hash gives no access to another cache's data.
+//! The JSON messages of a push: the client sends a plan, uploads the missing chunks in a session, and commits the
+//! paths. The binary bodies are in `wire.rs`. For chunks that the node has already, the client proves that it has their
+//! bytes too, so that knowing a hash gives no access to another cache's data.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -71,8 +71,8 @@ pub struct PushPlanReply {
     /// Missing paths that were once removed or quarantined. An import leaves them out.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub removed: Vec<StorePathHash>,
-    /// Missing paths that were *quarantined* (removed as bad), and not pushed with these contents since. An automatic
-    /// push sends them only if Nix has built them again since.
+    /// Missing paths that were quarantined, and not pushed with these contents since. An automatic push sends them only
+    /// if Nix has built them again since.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub quarantined: Vec<StorePathHash>,
     /// When they were quarantined, as far as that is known.
@@ -137,7 +137,7 @@ pub struct PushPlanReply {
     /// The paths of the plan that no other member and no bucket has yet. Empty if no copies are wanted.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub only_here: Vec<StorePathHash>,
-    /// The other paths of the plan that no server (a member with `mesh.copies = "all"`) has yet.
+    /// The other paths of the plan that no server has yet.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub not_on_server: Vec<StorePathHash>,
     /// Whether build logs and realisations stay on this node, since it may not write the cache.
@@ -164,8 +164,8 @@ pub struct PrivatePathsQuery {
     /// Whether the client takes a [`PrivatePathsReply::Report`]. An older node ignores this.
     #[serde(default, skip_serializing_if = "is_default")]
     pub report_unknown: bool,
-    /// The keys that the client's Nix trusts. They show which caches of *tenants* (outsiders with caches on the node)
-    /// it uses. Without them, the node takes the keys that the Nix of its own machine trusts.
+    /// The keys that the client's Nix trusts. They show which tenants' caches it uses. Without them, the node takes the
+    /// keys that the Nix of its own machine trusts.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub trusted_keys: Option<Vec<PublicKey>>,
     /// The keys of the private caches that the client's machine uses, perhaps at other nodes. Counts only together

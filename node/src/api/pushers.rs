@@ -1,4 +1,4 @@
-//! API types that say which *members* (nodes of the cluster) have pushed a path, and which paths a member has pushed.
+//! API types that say which members have pushed a path, and which paths a member has pushed.
 
 use attic_store::StorePath;
 use serde::{Deserialize, Serialize};

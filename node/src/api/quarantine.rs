@@ -1,5 +1,4 @@
-//! A *quarantine* removes a bad store path from a cache, and keeps automatic pushes from bringing it back. The types
-//! here describe one to code that is about to publish the path, or something built from it, and must decide whether to.
+//! Describes a quarantine to code that must decide whether to publish the path, or something built from it.
 
 use attic_p2p::record::NarTag;
 use attic_store::StorePathHash;

@@ -1,5 +1,4 @@
 //! Converts the local store's reports on a garbage collection or a verification to the JSON types of the admin API.
-//! The store keeps NARs as chunks. A *record* is one stored chunk, and a *pack* is a file of many records.
 
 use std::time::Duration;
 

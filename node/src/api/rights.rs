@@ -36,7 +36,7 @@ pub struct Rights {
     /// Destroy the cache.
     #[serde(rename = "cd", with = "flag", skip_serializing_if = "is_default")]
     pub destroy: bool,
-    /// Set and remove pins, the names that protect a path from expiry. attic has no such right.
+    /// Set and remove pins. attic has no such right.
     #[serde(with = "flag", skip_serializing_if = "is_default")]
     pub pin: bool,
 }

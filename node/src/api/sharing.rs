@@ -1,5 +1,5 @@
 //! Admin API types for sharing this machine's Nix store, which lets other members fetch paths straight from it.
-//! A path that they may fetch is *offered*. A *guest* is a user of this machine who reaches the node without a token.
+//! A *guest* is a user of this machine who reaches the node without a token.
 //!
 //! ```text
 //! GET  nix-store                             -> SharingStatus
@@ -28,7 +28,7 @@ pub struct SharingStatus {
     pub offer: StoreOfferStatus,
     /// Connected members that offer paths to this node.
     pub sources: u64,
-    /// The memory taken by the filters, the compact summaries that tell which paths those members probably offer.
+    /// The memory taken by the filters of the paths that those members offer.
     pub filter_bytes: u64,
     /// Bytes sent to members from this machine's store.
     pub served_bytes: u64,

@@ -43,7 +43,7 @@ pub struct NodeStatus {
     /// The shared bucket, if configured.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bucket: Option<bucket::BucketView>,
-    /// The *upstreams*: the external binary caches that this node fetches from, in configuration order.
+    /// The upstreams, in configuration order.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub upstreams: Vec<UpstreamStatus>,
     /// Everything that is wrong now, worst first.

@@ -1,4 +1,4 @@
-//! Admin API types for listing and withdrawing *tickets*, the passwords with which machines join the cluster.
+//! Admin API types for listing and withdrawing tickets.
 //!
 //! ```text
 //! GET    cluster/tickets                             -> [TicketView]

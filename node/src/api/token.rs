@@ -1,4 +1,4 @@
-//! API types for *tokens*, the passwords with which clients that are not cluster members get rights on caches.
+//! API types for issuing, inspecting and revoking client tokens.
 
 use std::fmt::{Debug, Display, Formatter, Result as FmtResult};
 

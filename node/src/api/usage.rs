@@ -11,15 +11,15 @@ use crate::api::inspect;
 pub struct StoreUsage {
     /// Bytes on disk, as counted against the size cap.
     pub disk_bytes: u64,
-    /// The *size cap*, if one is set: the limit in bytes that the node keeps to by evicting paths.
+    /// The limit in bytes, if one is set, that the node keeps to by evicting paths.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub size_cap: Option<u64>,
     /// Free bytes on the data directory's file system, if available.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub free_bytes: Option<u64>,
-    /// The number of *packs*, the files that contain the chunks.
+    /// The number of packs.
     pub packs: u64,
-    /// The approximate number of *chunks*, the deduplicated parts of NARs.
+    /// The approximate number of chunks.
     pub chunks: u64,
     /// NARs that failed verification and are not served.
     pub damaged_nars: u64,

@@ -1,5 +1,5 @@
-//! Admin API types for `verify`, which re-hashes the stored data and can repair it. NARs are stored as chunks, many to
-//! a *pack* file. A *record* is one stored chunk in a pack.
+//! Admin API types for `verify`, which re-hashes the stored data and can repair it. A record here is one chunk in a
+//! pack, not an entry of a log.
 
 use attic_store::NarHash;
 use serde::{Deserialize, Serialize};

@@ -1,10 +1,10 @@
-//! Encodes and decodes the binary bodies of the push API, for both ends. A client cuts NARs into *chunks*, asks which
-//! are `missing`, uploads each of those as a zstd *frame*, and then commits the paths. A push session has a random
+//! Encodes and decodes the binary bodies of the push API, for both ends. A client cuts NARs into chunks, asks which are
+//! `missing`, uploads each of those as a zstd frame, and then commits the paths. A push session has a random
 //! *challenge*, the key under which the client proves that it has the chunks that it does not upload.
 //!
 //! | request | body | response |
 //! |---|---|---|
-//! | `missing` | chunk ids, 32 bytes each, or [`ChunkProof`]s, as the session's grant requires; at most [`IDS_MAX`] | bitmap, bit *i* of byte *i/8* (least significant first) is 1 when chunk *i* must be sent |
+//! | `missing` | chunk ids, 32 bytes each, or [`ChunkProof`]s, as the session's grant requires; at most [`IDS_MAX`] | bitmap, bit `i` of byte `i/8` (least significant first) is 1 when chunk `i` must be sent |
 //! | `chunks` | records, each a [`ChunkHeader`] and its frame | JSON |
 //! | `commit` | `u32` LE length of the JSON, [`CommitRequest`] as JSON, then the chunk ids of all paths one after the other | JSON |
 
@@ -127,7 +127,7 @@ pub fn parse_proofs(body: &[u8]) -> Result<Vec<ChunkProof>, WireError> {
     Ok(proofs.iter().map(read).collect())
 }
 
-/// Encodes the response to a `missing` request: bit *i* is `missing[i]`.
+/// Encodes the response to a `missing` request: bit `i` is `missing[i]`.
 pub fn encode_bitmap(missing: &[bool]) -> Vec<u8> {
     let push = |byte: u8, bit: &bool| byte << 1 | u8::from(*bit);
     let byte = |bits: &[bool]| bits.iter().rfold(0, push);

@@ -24,7 +24,6 @@ use crate::config::OidcConfig;
 use crate::sys::http_client::{DownloadClient, FetchError};
 use crate::sys::tls::client_config;
 
-/// The identity providers that are configured.
 pub(crate) struct OidcProviders {
     providers: Vec<OidcProvider>,
     client: DownloadClient,

@@ -1,4 +1,4 @@
-//! Records the paths that each *subject* (the user named in a token) has pushed, so that they can be removed later.
+//! Records the paths that each subject has pushed, so that they can be removed later.
 //!
 //! **Shape**: [`FILES`] files, sharded by subject, so a heavy pusher displaces only its own history and that of few
 //! others. Each has one JSON object per line in push order, with empty lines between. A full file is renamed to

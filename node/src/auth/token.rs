@@ -394,7 +394,6 @@ pub(crate) fn to_token_error(error: &ErrorKind) -> TokenError {
     }
 }
 
-/// Why a token was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub(crate) enum TokenError {
     /// Not a token, or its claims cannot be parsed.
@@ -412,7 +411,6 @@ pub(crate) enum TokenError {
     WrongAudience,
 }
 
-/// Why a token key file is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub(crate) enum TokenKeyError {
     #[error("neither PEM nor base64")]

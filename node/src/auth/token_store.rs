@@ -1,8 +1,8 @@
 //! Lists the tokens that this node has issued at its admin's request, and those that it has revoked. Tokens that were
 //! exchanged for an identity provider's are not listed, because any CI job could then fill the store.
 //!
-//! A revocation names one token, or a *subject* (a token's user) and so all tokens issued to it until then. In a
-//! cluster it is also announced to the other members; `Services::rights` decides where it applies.
+//! A revocation names one token, or a subject and so all tokens issued to it until then. In a cluster it is also
+//! announced to the other members; `Services::rights` decides where it applies.
 //!
 //! **Shape** of the file: one JSON object. It holds token metadata, never a token's text.
 

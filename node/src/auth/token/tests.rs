@@ -4,7 +4,6 @@ use serde_json::{Value, json};
 use super::TokenError::{Expired, NotYetValid, UnknownKey, WrongAudience};
 use super::*;
 
-/// The name of attic's claim.
 const CLAIM: &str = "https://jwt.attic.rs/v1";
 const SECRET: &[u8] = &[7; 64];
 /// Generated for this test; the private key was discarded.
