@@ -1,14 +1,12 @@
-//! The binary caches of a node: their settings, their signing keys, and changes to both. A cache is *shared* if the
-//! node's cluster has it, and *local* otherwise. After a key rotation the *old* key stays valid, and its secret still
-//! signs new paths. `settings.retiring` may give it an expiry date. Once that has passed, the key is *retired*: it
+//! The binary caches of a node: their settings, their signing keys, and changes to both.
+//!
+//! After a key rotation the *old* key stays valid, and its secret still signs new paths. `settings.retiring` may give
+//! it an expiry date. Once that has passed, the key is *retired*: it moves to `ended_keys`, which no cache accepts
+//! again, and its signatures are removed.
 //! moves to `ended_keys`, which no cache accepts again, and its signatures are removed.
 //!
 //! A cache exists when its settings file exists. Readers see an immutable snapshot and never wait. Changes go through
 //! one writer, block on the disk, and are saved before they are visible, unless they come from the cluster.
-//!
-//! More methods are in `sharing` (changes for the cluster), `settings_files`, `old_secrets` and `ended_keys`.
-//! `publish` adds paths to a cache, using `signatures`, `upload_check`, `quota` and `announce` (to the cluster).
-//! `privacy`, `audience` and `private_*` decide who may see a path. Most other submodules each handle one format.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -71,7 +69,7 @@ pub(crate) struct CacheRegistry {
     writer: Mutex<()>,
     /// The shared caches whose settings have changed in memory, and are not written to their files yet.
     unsaved: Mutex<BTreeSet<CacheId>>,
-    /// The next `Cache::serial`, a number that tells a recreated cache from a destroyed one of the same name.
+    /// The next `Cache::serial`.
     next_serial: AtomicU32,
     generation: AtomicU64,
 }
@@ -387,7 +385,7 @@ impl CacheRegistry {
         self.snapshot().values().filter(was_it).cloned().collect()
     }
 
-    /// Writes new settings, then shows them in a `successor`, an updated copy of `old`. The caller holds `writer`.
+    /// Writes new settings, then makes them visible. The caller holds `writer`.
     fn save(&self, old: &Cache, settings: CacheSettings) -> ChangeResult {
         self.write_settings(&old.name, &settings)?;
         Ok(self.insert(successor(old, settings, old.secret.clone())))
@@ -590,7 +588,6 @@ mod tests {
         assert_eq!(cache.settings.priority, i32::MAX);
     }
 
-    /// A patch changes only the fields that it names.
     #[test]
     fn a_patch_changes_only_the_named_fields() {
         let fixture = RegistryFixture::new();

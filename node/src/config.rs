@@ -1,10 +1,9 @@
 //! Node configuration: one TOML file, overlaid by `ATTIC_NODE_…` variables and flags.
 //!
-//! [`keys`] declares every key once. [`ConfigLayers`] tracks each value and the *layer* that set it; [`Config`] is the
+//! [`keys`] declares every key once. [`ConfigLayers`] tracks each value and the layer that set it; [`Config`] is the
 //! validated result. An unknown key is refused with a suggestion of the nearest known name, so a typo is never ignored.
 //!
-//! `read` collects the settings as text in a `table`, `value` parses them, `show` prints them, and `s3` turns `[s3]`
-//! into client options. Nothing here reads the process environment: the caller hands it in.
+//! Nothing here reads the process environment: the caller hands it in.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
@@ -75,7 +74,7 @@ pub struct Config {
 }
 
 impl Config {
-    /// Which copies of paths this node takes for other members (`mesh.copies`). `[mesh]` is the cluster's section.
+    /// Which copies of paths this node takes for other members (`mesh.copies`).
     pub fn copies(&self) -> CopyPolicy {
         self.cluster.copies
     }
@@ -85,7 +84,7 @@ impl Config {
         self.store.size_cap
     }
 
-    /// Whether the node is a service for all local users. Only such a node has a *guest* socket, which needs no token.
+    /// Whether the node is a service for all local users. Only such a node has a guest socket, which needs no token.
     pub(crate) fn is_system_service(&self) -> bool {
         self.http.guest_socket.is_some()
     }
@@ -122,8 +121,8 @@ impl HttpConfig {
 }
 
 impl UpstreamConfig {
-    /// Whether a cache looks up missing paths at this upstream (an external binary cache). By default the public caches
-    /// do. The paths of an upstream that needs a login reach a public cache only with `allow-public`.
+    /// Whether a cache looks up missing paths at this upstream. By default the public caches do. The paths of an
+    /// upstream that needs a login reach a public cache only with `allow-public`.
     pub(crate) fn serves(&self, cache: &CacheName, is_public: bool) -> bool {
         match &*self.caches {
             [] => is_public,

@@ -118,7 +118,7 @@ pub fn member_message(bytes: &[u8]) {
             }
         }
         if let PeerReply::Store(NixStoreReply::Delta(bytes)) = &reply {
-            // A delta is data encoded against a base. Decoded with any base, it must fail or have the stated length.
+            // Decoded with any base, a delta must fail or have the stated length.
             let plain = delta::decode(&[7; 1000], bytes, 1000);
             assert!(plain.is_none_or(|plain| plain.len() == 1000));
         }
@@ -126,7 +126,7 @@ pub fn member_message(bytes: &[u8]) {
     }
 }
 
-/// Parses the probabilistic filter by which a member advertises its Nix store's paths, and searches an accepted one.
+/// Parses a member's filter of the paths in its Nix store, and searches an accepted one.
 pub fn path_filter(bytes: &[u8]) {
     let Ok((summary, filter)) = postcard::take_from_bytes::<FilterSummary>(bytes) else {
         return;

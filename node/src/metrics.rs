@@ -2,7 +2,6 @@
 //!
 //! Every series exists from the start, at 0, so that rates and alerts work on an idle node. Hot-path counters are found
 //! by index, without a lock. A [`ScrapedGauge`] is not kept current: other code sets it just before each scrape.
-//! `table` declares the groups without labels, and `cluster` the metrics of the peer-to-peer network.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Write};
@@ -29,7 +28,6 @@ use crate::metrics::table::{
 pub(crate) mod cluster;
 mod table;
 
-/// All counters and gauges of a node.
 pub(crate) struct Metrics {
     registry: Registry,
     requests: [[Counter; STATUS_CLASSES.len()]; Route::NAMES.len()],
@@ -50,7 +48,7 @@ pub(crate) struct Metrics {
     pub(crate) builds: BuildMetrics,
     pub(crate) connections: Gauge,
     pub(crate) members_away: ScrapedGauge,
-    /// It is 1 while the replication of the members' logs, their signed lists of changes, is stuck.
+    /// It is 1 while the replication of the members' logs is stuck.
     pub(crate) logs_stalled: ScrapedGauge,
     /// For each configuration key, how many of the addresses and files that it names cannot be used.
     pub(crate) unmet_prerequisites: [(&'static str, ScrapedGauge); PREREQUISITE_KEYS.len()],
@@ -60,7 +58,6 @@ pub(crate) struct Metrics {
     rss: ScrapedGauge,
 }
 
-/// The metrics of one *upstream*, an external binary cache such as cache.nixos.org.
 #[derive(Clone, Default)]
 pub(crate) struct UpstreamMetrics {
     pub(crate) hits: Counter,
@@ -367,7 +364,6 @@ mod tests {
     use super::*;
     use crate::metrics::cluster::{CLUSTER_METRICS, MetricKind};
 
-    /// `/metrics` is primed at 0.
     #[test]
     fn every_series_exists_at_zero() {
         let text = Metrics::new().text();
@@ -385,7 +381,6 @@ mod tests {
         assert!(families > 100, "{text}");
     }
 
-    /// Cluster counters are also exported under their legacy gauge names.
     #[test]
     fn cluster_counters_keep_their_legacy_gauges() {
         let metrics = Metrics::new();
@@ -423,7 +418,6 @@ mod tests {
         }
     }
 
-    /// Upstream series are primed at 0.
     #[test]
     fn the_series_of_upstreams_exist_at_zero() {
         let mut metrics = Metrics::new();

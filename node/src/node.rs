@@ -1,5 +1,5 @@
-//! Starts and stops a node: opens the data directory, binds the `listeners`, starts the background workers, and rejoins
-//! the cluster if the node is a member of one. The *bucket* is the cluster's optional S3 storage.
+//! Starts and stops a node: opens the data directory, binds the listeners, starts the background workers, and rejoins
+//! the cluster if the node is a member of one.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -182,7 +182,7 @@ impl Node {
         drop(membership);
         let declared = ConfigApplier(Arc::clone(&services));
         // This creates the caches that the configuration declares, now if possible, so that they exist when the node is
-        // ready. A worker does it if the node must first join a cluster with a *ticket* (invitation), or if it fails.
+        // ready. A worker does it if the node must first join a cluster with a ticket, or if it fails.
         if local.config.cluster.ticket_file.is_some() || !declared.apply().await {
             node.workers.spawn(declared);
         }

@@ -1,5 +1,5 @@
-//! The trait through which the caches announce their paths to the cluster, and query its *logs*: the signed lists of
-//! records in which each member publishes its changes. The cluster is a higher layer, which this one cannot import.
+//! The trait through which the caches announce their paths to the cluster, and query its logs. The cluster is a higher
+//! layer, which this one cannot import.
 
 use std::io;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use crate::api::quarantine::Quarantine;
 use crate::caches::Cache;
 use crate::caches::audience::PrivateCacheId;
 
-/// A private cache as the logs describe it. A *tenant* is an outsider who has caches of her own on a node.
+/// A private cache as the logs describe it.
 pub(crate) struct LoggedPrivateCache {
     pub(crate) cache: PrivateCacheId,
     pub(crate) is_tenant_cache: bool,
@@ -43,7 +43,7 @@ pub(crate) trait ClusterPublishing: Send + Sync {
     /// Whether the logs still show that the path is or was in the cache.
     fn has_or_had(&self, id: CacheId, hash: &StorePathHash) -> bool;
 
-    /// Returns the path's *quarantine* (a removal that automatic pushes must not undo), unless this NAR has lifted it.
+    /// Returns the path's quarantine, unless this NAR has lifted it.
     fn quarantine(&self, id: CacheId, hash: &StorePathHash, nar: &NarHash) -> Option<Quarantine>;
 
     /// The times of all quarantines in the cache, lifted ones included.
@@ -61,8 +61,8 @@ pub(crate) trait ClusterPublishing: Send + Sync {
     /// The members that first pushed this path with this NAR, according to the records that are not removed.
     fn pushers(&self, id: CacheId, info: &PathInfo) -> FirstPushers;
 
-    /// Adds paths to the *outbox*, a file of pending announcements. Call this before committing them to the store, so
-    /// that a crash cannot leave them unannounced. Returns the paths that need a new record.
+    /// Adds paths to the outbox. Call this before committing them to the store, so that a crash cannot leave them
+    /// unannounced. Returns the paths that need a new record.
     fn add_to_outbox(
         &self,
         id: CacheId,
@@ -101,5 +101,5 @@ impl ClusterPublishingSlot {
     }
 }
 
-/// The number of paths that are announced at a time. Their records about fill one signed batch (segment) of a log.
+/// The number of paths that are announced at a time. Their records about fill one segment.
 pub(crate) const ANNOUNCE_BATCH_LEN: usize = 16;

@@ -1,4 +1,4 @@
-//! The hashes and sizes by which a *path record*, a member's signed announcement of a store path, identifies its NAR.
+//! The hashes and sizes by which a path record identifies its NAR.
 
 use attic_p2p::ids::{CacheId, ManifestId};
 use attic_p2p::record::PathRecord;
@@ -11,7 +11,6 @@ pub(crate) struct AnnouncedNar {
     /// The cache in which it was announced.
     pub(crate) cache: CacheId,
     pub(crate) nar: NarHash,
-    /// The hash of the NAR's manifest, which lists its chunks.
     pub(crate) manifest: ManifestId,
     pub(crate) nar_size: u64,
     /// The hash and length of the NAR's `.nar.zst`.

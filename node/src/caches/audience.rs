@@ -24,7 +24,6 @@ pub(crate) struct PrivateCacheId {
 }
 
 impl PrivateCacheId {
-    /// Describes the cluster's cache with this id and configuration.
     pub(crate) fn from_config(id: CacheId, config: &CacheConfig) -> Self {
         Self {
             name: config.genesis.name.clone(),
@@ -50,9 +49,9 @@ const FOREIGN_NAME: &str = "caches-of-other-teams";
 /// What this node knows about a path's privacy.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct AudienceInputs {
-    /// Whether a public cache has these contents now, or a key like that of cache.nixos.org has signed them. The cache
-    /// of a *tenant* (an outsider, who can push any path) does not count. Nor does a signature of this cluster's public
-    /// caches, because their keys also sign unpublished paths that members serve from their Nix stores.
+    /// Whether a public cache has these contents now, or a key like that of cache.nixos.org has signed them. A tenant's
+    /// cache does not count, since a tenant can push any path. Nor does a signature of this cluster's public caches,
+    /// because their keys also sign unpublished paths that members serve from their Nix stores.
     pub(crate) is_published: bool,
     /// The private caches that have the path, or ever had it.
     pub(crate) stored_in: Vec<PrivateCacheId>,

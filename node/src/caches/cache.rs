@@ -44,7 +44,7 @@ pub(crate) struct SharedCache {
 }
 
 impl SharedCache {
-    /// Returns `None` for a local cache, which only this node has.
+    /// Returns `None` for a local cache.
     pub(crate) fn from_cache(cache: &Arc<Cache>) -> Option<Self> {
         Some(Self {
             id: cache.settings.shared_as?,

@@ -41,7 +41,7 @@ impl CacheSettings {
         Ok(self)
     }
 
-    /// Copies cluster-wide settings into `config`, but not the keys or `tenant` (whether an outsider owns the cache).
+    /// Copies cluster-wide settings into `config`, but not the keys or `tenant`.
     pub(crate) fn copy_to(&self, config: &mut CacheConfig, default_retention: Duration) {
         let retention = self.retention(default_retention);
         config.priority = self.priority.cast_unsigned();

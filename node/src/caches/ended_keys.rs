@@ -1,4 +1,4 @@
-//! Lists the signing keys that have *ended*, that is, were retired. No cache accepts one again, under any name.
+//! Lists the signing keys that were retired. No cache accepts one again, under any name.
 //!
 //! The list outlives the caches, because the node's configuration may recreate a destroyed cache with its old key.
 //!

@@ -17,7 +17,7 @@ pub(crate) struct RenderedNarinfo {
     pub(crate) body: Bytes,
     /// Quoted strong entity tag.
     pub(crate) etag: HeaderValue,
-    /// When the path's access time was last updated ("touched") in the store, in Unix seconds.
+    /// When the path's access time was last updated in the store, in Unix seconds.
     touched_at: AtomicU64,
     /// Whether the entry was read since eviction last considered it.
     used: AtomicBool,
@@ -59,7 +59,7 @@ const ENTRY_OVERHEAD: usize = 256;
 /// Identifies a path in a cache: [`Cache::serial`](crate::caches::Cache::serial) and hash part.
 pub(crate) type NarinfoKey = (u32, StorePathHash);
 
-/// How often entries were invalidated in a *shard*, one of the separately locked parts of the map.
+/// How often entries were invalidated in one of the map's separately locked shards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct InvalidationEpoch(u64);
 

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use attic_store::StorePathHash;
 use parking_lot::{Mutex, MutexGuard};
 
-/// Maps each path by its hash to one of a fixed number of mutexes (*stripes*), so that a large batch needs few locks.
+/// Maps each path by its hash to one of a fixed number of lock stripes, so that a large batch needs few locks.
 pub(crate) struct PathLocks {
     stripes: [Mutex<()>; STRIPES],
     /// The threads that have requested a lock.

@@ -1,12 +1,11 @@
 //! Gathers the inputs from which [`decide_audience`] decides who may see a path. All of it may block on the disk.
 //!
-//! A path is private if a private cache has had or signed it, unless it is also *published*: in a public cache, or
-//! signed by a key like that of cache.nixos.org. If missing inputs could hide a private cache, the answer is *unknown*.
-//! The inputs come from the store, the members' logs of changes, and the [history](super::private_history) of both.
+//! A path is private if a private cache has had or signed it, unless it is also published to everybody: in a public
+//! cache, or signed by a key like that of cache.nixos.org. If missing inputs could hide a private cache, the answer is
+//! unknown. The inputs come from the store, the members' logs, and the [history](super::private_history) of both.
 //!
-//! A tenant, an outsider with her own caches on this node, can push any store path and give her key any name. So her
-//! cache never makes a path public. It makes a path private only on a machine whose Nix uses that cache, has pushed
-//! the path, or has it with her verified signature.
+//! A tenant can push any store path and give her key any name. So her cache never makes a path public. It makes a path
+//! private only on a machine whose Nix uses that cache, has pushed the path, or has it with her verified signature.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -93,8 +92,8 @@ impl PrivacyChecker {
         let caches = self.publisher.caches.snapshot();
         let cluster = self.publisher.cluster.get();
         let link = cluster.as_ref();
-        // A read key decrypts a private cache's log records. This is checked before the logs are read, or a key that
-        // arrives in between would hide that they were incomplete.
+        // The read keys are checked before the logs are read, or a key that arrives in between would hide that they
+        // were incomplete.
         let awaits_key = link.is_some_and(|link| link.is_awaiting_read_key());
         let logged = link.map_or_else(Vec::new, |link| link.private_caches());
         let keys = self.publisher.caches.private_keys(&logged, foreign_keys);

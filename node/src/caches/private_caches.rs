@@ -1,6 +1,6 @@
 //! Records the paths and keys of this node's private caches in the [history](super::private_history), a file that never
 //! forgets, so that such a path is not made public by accident after it has left its cache. The keys are public signing
-//! keys, including *ended* (retired) ones: a signature by one of them shows that a path comes from a private cache.
+//! keys, including retired ones: a signature by one of them shows that a path comes from a private cache.
 
 use attic_store::{PublicKey, Store, StorePathHash};
 
@@ -76,8 +76,8 @@ impl CacheRegistry {
         Ok(self.private_history.remember(&private, contents)?)
     }
 
-    /// Remembers the keys of a cache that is about to be destroyed, and whether it is a tenant's (an outsider's). A
-    /// write error is only logged, because destroying a cache must work on a full disk too.
+    /// Remembers the keys of a cache that is about to be destroyed, and whether it is a tenant's. A write error is only
+    /// logged, because destroying a cache must work on a full disk too.
     pub(super) fn remember_last_state(&self, cache: &Cache) {
         let keys = self.current_and_ended_keys(cache);
         // `tenant_marks` lists every cache in the history. This one may be there under several ids, from before it was

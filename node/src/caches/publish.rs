@@ -4,10 +4,8 @@
 //! exactly the claimed hash and size. Existing signatures are preserved. A signature under a known key's name must
 //! verify, because signing next to a forgery would endorse it.
 //!
-//! A *row* is a path's entry in the local store, and a *record* announces the path to the cluster. Paths enter the
-//! *outbox*, a file of pending announcements, before their commit, so that a crash cannot leave them unannounced. Only
-//! caches that are *shared* with the cluster announce; for others, `cluster.for_cache` is `None`. A cache's `secret` is
-//! its signing key, if this node has it, and its `serial` tells it from a destroyed cache of the same name.
+//! Paths of a shared cache enter the outbox before their commit, so that a crash cannot leave them unannounced. A local
+//! cache announces nothing.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -37,7 +35,6 @@ pub(crate) struct Publisher {
     pub(crate) cluster: ClusterPublishingSlot,
 }
 
-/// How a path arrived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PathArrival {
     /// By a narinfo `PUT`. Never replaces different contents, and only merges signatures into
@@ -63,7 +60,7 @@ impl Publisher {
     /// Publishes paths with one commit. Results are in the order of `infos`: `Ok` paths are durable and visible,
     /// failed paths changed nothing. If the batch exceeds the quota, no path is published.
     ///
-    /// The caller's lease on the NARs, which keeps garbage collection away from them, must live until this returns.
+    /// The caller's lease on the NARs must live until this returns, so that they are not collected.
     pub(crate) fn publish(
         &self,
         cache: &Cache,
@@ -205,8 +202,8 @@ impl Publisher {
         outcome.unwrap_or(Err(PublishError::CacheGone))
     }
 
-    /// Adds `push` to the row's `pushers`, the members that first pushed this NAR of the path, and returns whether they
-    /// changed. `was_in_cache` says that the path was in the cache, or had its signature, before this push.
+    /// Adds `push` to the row's `pushers`, and returns whether they changed. `was_in_cache` says that the path was in
+    /// the cache, or had its signature, before this push.
     fn update_pushers(
         &self,
         cache: &Cache,

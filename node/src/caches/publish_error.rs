@@ -7,7 +7,6 @@ use thiserror::Error;
 
 use crate::sys::file::FileError;
 
-/// Why a path is not published.
 #[derive(Clone, Debug, Error)]
 pub(crate) enum PublishError {
     /// The NAR was not uploaded, or is damaged.
@@ -48,7 +47,7 @@ pub(crate) enum PublishError {
     Quota(CacheName, u64),
     #[error("the cache does not exist any more")]
     CacheGone,
-    /// The path could not be added to the *outbox*, the file of announcements that the cluster has yet to get.
+    /// The path could not be added to the outbox.
     #[error("write the outbox")]
     Outbox(#[source] Arc<std::io::Error>),
     #[error("remember that the path is private")]

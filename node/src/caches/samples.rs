@@ -13,7 +13,7 @@ use crate::caches::content_path::store_path_hash;
 use crate::caches::signatures::sign;
 use crate::sys::random::random;
 
-/// The most recent samples, each with its cache's `serial` (an id within this process) and its NAR.
+/// The most recent samples, each with its cache's `serial` and its NAR.
 #[derive(Default)]
 pub(crate) struct SamplePaths(Mutex<VecDeque<(u32, PathInfo, Bytes)>>);
 

@@ -1,5 +1,4 @@
-//! The settings of one cache on this node, and their file format. A cache is *shared* if the node's cluster has it, and
-//! *local* otherwise. After a rotation, an old signing key stays valid until it is *retired*.
+//! The settings of one cache on this node, and their file format.
 
 use std::time::Duration;
 
@@ -46,7 +45,7 @@ pub(crate) struct CacheSettings {
     /// Whether a used path keeps its references alive. Only written if false.
     #[serde(skip_serializing_if = "bool::clone")]
     pub(crate) keep_references: bool,
-    /// Whether the cache is a tenant's (an outsider's). Only written if true, since older releases refuse the field.
+    /// Whether the cache is a tenant's. Only written if true, since older releases refuse the field.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) tenant: bool,
     /// Bytes of NAR that the cache may have on this node.

@@ -1,5 +1,5 @@
-//! Changes a node's caches on behalf of its cluster: *shares* a local cache with it, *adopts* (mirrors) one of its
-//! caches, makes shared caches local again on leaving, and installs the signing keys that a cache's owner has sent.
+//! Changes a node's caches on behalf of its cluster: shares a local cache with it, adopts one of its caches, makes
+//! shared caches local again on leaving, and installs the signing keys that a cache's owner has sent.
 
 use std::sync::Arc;
 
@@ -180,7 +180,6 @@ impl CacheRegistry {
     /// **Errors**: file errors; the old key stays in use then.
     pub(crate) fn install_key(&self, name: &CacheName, secret: SecretKey) -> ChangeResult {
         let (_writer, old, mut settings) = self.begin_edit(name)?;
-        // `signing` marks re-signing as pending, and `held_keys` lists the keys that this node has signed with before.
         let previous_keys = &mut settings.signing.get_or_insert_default().held_keys;
         if let Some(before) = old.secret.as_ref().map(SecretKey::public) {
             previous_keys.retain(|key| *key != before);

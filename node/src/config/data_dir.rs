@@ -117,7 +117,7 @@ impl DataDir {
         self.root.join("lock")
     }
 
-    /// Name prefix of the files that record the pushes of each token subject (the user whom a token names).
+    /// Name prefix of the files that record the pushes of each token subject.
     pub fn pushers(&self) -> PathBuf {
         self.root.join("pushers.jsonl")
     }
@@ -147,7 +147,7 @@ impl DataDir {
         self.root.join("served")
     }
 
-    /// The hash of the last ticket (password for joining a cluster) from `mesh.ticket-file`, so that it is used once.
+    /// The hash of the last ticket from `mesh.ticket-file`, so that it is used once.
     pub(crate) fn used_ticket(&self) -> PathBuf {
         self.root().join("used-ticket")
     }

@@ -1,8 +1,6 @@
 //! Declares every configuration key once, with its description, type, default and check.
 //!
-//! The file format, the environment variables, `config show` and the typed sections all follow from this table. In it,
-//! the *mesh* is the cluster of nodes (its *members*), a *keeper* is a member that may write to the S3 bucket, a *pack*
-//! is a file of many NAR chunks, and a *ticket* is the password with which a node joins.
+//! The file format, the environment variables, `config show` and the typed sections all follow from this table.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;

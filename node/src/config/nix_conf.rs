@@ -1,5 +1,4 @@
-//! Finds Nix's configuration files and reads the settings in them, without running Nix. [`syntax`] splits a file into
-//! lines and words, and [`installed`] checks that the lines which `attic-node install` wrote are still there.
+//! Finds Nix's configuration files and reads the settings in them, without running Nix.
 //!
 //! **Source**: `loadConfFile` and `getUserConfigFiles` in Nix's `globals.cc`, `getConfigDir` in `users.cc`.
 

@@ -1,4 +1,4 @@
-//! Extracts signing keys, access tokens, path lists and *tickets* (passwords for joining a cluster) from pasted text.
+//! Extracts signing keys, access tokens, path lists and tickets from pasted text.
 //!
 //! Mail clients wrap long words and prefix lines with `>`. Chats and web pages add quotes, brackets and invisible
 //! characters. Files add labels. The text is therefore searched, and must contain exactly one ticket, key or token.
@@ -134,7 +134,7 @@ pub fn token(text: &str) -> String {
     }
 }
 
-/// The cluster key, which makes a node an administrator, if `text` is a backup of one. Otherwise the trimmed text.
+/// The cluster key, if `text` is a backup of a cluster. Otherwise the trimmed text.
 pub fn cluster_key(text: &str) -> String {
     match text.parse::<ClusterBackup>() {
         Ok(backup) => backup.key.to_text(),

@@ -42,7 +42,7 @@ impl ConfigLayers {
         Ok(layers)
     }
 
-    /// Stores a setting in the `[[table]]` being read if the key belongs to it, or else among the *single* keys.
+    /// Stores a setting in the `[[table]]` being read if the key belongs to it, or else among the single keys.
     fn set(&mut self, key: &KeyDefinition, setting: RawSetting, origin: SettingOrigin) {
         let table = match self.tables.last_mut() {
             Some((list, table)) if *list == key.section => table,

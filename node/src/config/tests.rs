@@ -141,7 +141,6 @@ fn later_layers_win() {
     assert_eq!(config.data_dir, Path::new("/data/attic-node"));
 }
 
-/// Unknown keys are refused with a suggestion.
 #[test]
 fn unknown_keys_are_refused_with_file_line_and_suggestion() {
     let files = [
@@ -369,7 +368,6 @@ fn upstreams_are_tables_with_a_url_and_keys() {
     assert!(load("", &[]).unwrap().upstreams.is_empty());
 }
 
-/// Invalid upstreams are refused.
 #[test]
 fn upstream_errors_name_file_and_line() {
     let url = "url = 'https://h'\n";

@@ -1,7 +1,5 @@
-//! The `mesh_…` metrics, which describe this node's membership in a cluster. In the table, a *log* is one member's
-//! signed list of changes (*records*), which all members replicate in *segments*. The *directory* is the index of paths
-//! that is built from the logs. A *promise* is a member's record that it keeps a path until another has it. NARs travel
-//! as *chunks* on *bulk* streams, and a *flight* is one NAR's download from peers.
+//! The `mesh_…` metrics, which describe this node's membership in a cluster. In the table, a *flight* is one NAR's
+//! download from peers.
 
 use std::sync::atomic::Ordering;
 

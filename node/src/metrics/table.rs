@@ -1,6 +1,4 @@
 //! Declares the groups of metrics that have no labels. Each line gives a field, its type, its name and its help text.
-//! The *bucket* is the cluster's S3 storage, and a *pack* is a file of many chunks. A member *claims* a build so that
-//! the others wait for its outputs. A *filter* is a compact set of the paths that a member's Nix store offers.
 
 use std::sync::atomic::AtomicU64;
 

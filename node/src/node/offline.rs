@@ -28,7 +28,7 @@ impl OfflineStore {
         Ok(Self { store, _lock: lock })
     }
 
-    /// Rebuilds the index from the *packs*, the files that contain the store's data, and opens the store.
+    /// Rebuilds the index from the packs, and opens the store.
     ///
     /// Access times are lost: every path counts as last used when it was published.
     ///

@@ -98,7 +98,6 @@ pub(crate) async fn decode_small(
     blocking(decode).await
 }
 
-/// Why a small body cannot be decoded.
 #[derive(Debug, Error)]
 pub(crate) enum BodyDecodeError {
     #[error("it does not match its declared encoding")]

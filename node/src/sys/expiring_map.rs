@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 /// A map whose entries expire. When full, it evicts the oldest.
 pub(crate) struct ExpiringMap<K, V> {
     entries: HashMap<K, ExpiringEntry<V>>,
-    /// The keys in insertion order, with the `number` of their entry. A slot is *stale* if its entry was removed or
+    /// The keys in insertion order, with the `number` of their entry. A slot is stale if its entry was removed or
     /// replaced, so that the numbers differ.
     queue: VecDeque<(K, u64)>,
     limits: MapLimits,

@@ -175,7 +175,7 @@ fn read_text(path: &Path, file: File, len_max: u64) -> Result<String, FileError>
 
 /// The settings of a cache have lists of keys. This is enough for a thousand of them.
 const SMALL_FILE_MAX: u64 = 128 << 10;
-/// This is enough for a list of twenty million packs (files of chunks) that are to be deleted.
+/// This is enough for a list of twenty million packs that are to be deleted.
 const LIST_FILE_MAX: u64 = 1 << 30;
 
 #[cfg(test)]

@@ -1,6 +1,4 @@
 //! An HTTP client for downloads from external binary caches, with limits on time, size and redirects. It can resume.
-//!
-//! [`error`] classifies failures, [`login`] adds credentials, and [`retry`] tells callers when to try again.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -5,7 +5,6 @@ use std::io::{self, BufRead, Read};
 use bytes::{Buf, Bytes};
 use tokio::sync::mpsc::{Receiver, Sender, channel};
 
-/// A message to a [`BodyReader`].
 pub(crate) enum PipeMessage {
     Data(Bytes),
     /// The body is complete. A channel closed without this means truncation.

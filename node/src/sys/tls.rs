@@ -2,7 +2,7 @@
 //!
 //! `openssl req -x509` makes a certificate that claims to be an authority and names its host only in the subject.
 //! rustls refuses both in a server's certificate. Nix accepts it if that very certificate is among the trusted ones,
-//! and so do these clients, which parse it in `certificate`. `server` loads the node's own certificate.
+//! and so do these clients.
 
 use std::io::{self, Read};
 use std::sync::{Arc, OnceLock};

@@ -1,8 +1,7 @@
 //! Finds the settings that `attic-node install` wrote to nix.conf and that are gone, for example after a Nix upgrade.
 //!
-//! `install` keeps a copy of its lines, the *record*, in [`RECORD`]. Its first `post-build-hook` is ours, which adds
-//! each build to the *queue*, the directory of paths that wait to be pushed. A second one names the operator's own
-//! hook, which called ours when root last checked it.
+//! `install` keeps a record of its lines in [`RECORD`]. Its first `post-build-hook` is ours, which adds each build to
+//! the push queue. A second one names the operator's own hook, which called ours when root last checked it.
 
 use std::fs;
 use std::io::ErrorKind;

@@ -23,7 +23,7 @@ use crate::sys::stamp::FileStamp;
 pub(crate) struct ServerLogin {
     server: Url,
     source: LoginSource,
-    /// The credentials, and the stamps (inode, length and change time) of the files that they were read from.
+    /// The credentials, and the stamps of the files that they were read from.
     cached: Mutex<Option<(Vec<FileStamp>, LoadedCredentials)>>,
 }
 
