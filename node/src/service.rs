@@ -1,10 +1,6 @@
 //! The operations behind the HTTP routes, such as push, join and status, written independently of HTTP.
 //!
-//! This is the only layer that combines caches, tokens, the cluster, background jobs and sources. A cache is *local*,
-//! or *shared* with the cluster, whose members write their changes to replicated *logs* that add up to a *directory*.
-//!
-//! The operations are in `caches`, `members`, `push` and `status`. They use `access` for a caller's rights, `cluster`
-//! for the running membership, `keyless` for members without signing keys, and `state` for what stays in memory.
+//! This is the only layer that combines caches, tokens, the cluster, background jobs and sources.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -88,7 +84,6 @@ pub(crate) struct Services {
     pub(crate) authenticator: Authenticator,
     pub(crate) tokens: TokenStore,
     pub(crate) oidc_providers: OidcProviders,
-    /// Records the paths pushed by each *subject*, the user whom a token names.
     pub(crate) push_log: SubjectPushLog,
     /// An upload announces its closure to the cluster again, in case a member has removed a part. These paths were
     /// announced recently and are skipped. The key is the cache's local id and the path's hash.
@@ -185,7 +180,7 @@ impl Services {
         if next.is_none() {
             self.jobs.history.set_next_bucket_run(None);
         }
-        // Delegates are nearby members through which this node reads upstreams, so that a LAN downloads a NAR once.
+        // This node reads upstreams through nearby delegates, so that a LAN downloads a NAR once.
         let delegates = next.map(|cluster| Arc::new(cluster.delegates()));
         self.resolver.upstreams.set_delegates(delegates);
         let sources = next.map(|cluster| Arc::clone(&cluster.sources));
@@ -295,8 +290,8 @@ impl Services {
         Some(cluster.view.path(shared.id, hash)?.info)
     }
 
-    /// Returns a cache's *pins* (names that protect paths from expiry), or those of one name. The cluster's logs take
-    /// precedence, since the store's copy lags behind them, for a long time if the disk is full. Blocks on the disk.
+    /// Returns a cache's pins, or those of one name. The cluster's logs take precedence, since the store's copy lags
+    /// behind them, for a long time if the disk is full. Blocks on the disk.
     pub(crate) fn pins(&self, cache: &Cache, name: Option<&str>) -> Result<Vec<Pin>, StoreError> {
         let cluster = self.cluster.get();
         let logged = cluster.and_then(|cluster| cluster.parts.retention.logged_pins(cache, name));

@@ -1,5 +1,4 @@
-//! Resolves a caller's rights on a cache of this node. A token is signed by its *issuer*: a configured key, or a node.
-//! It may derive from a *parent* token and name a *subject*, its user. A revocation names a token or a subject.
+//! Resolves a caller's rights on a cache of this node, from its token, the token's issuer and the known revocations.
 
 use std::sync::Arc;
 

@@ -1,7 +1,4 @@
 //! Assembles and starts all that a node runs as a cluster member, and stops it when the node leaves or shuts down.
-//!
-//! Each member writes its changes as *records* to a replicated *log*, and all logs add up to the *directory* (`view`).
-//! *Sources* fetch NARs for this node, and *providers* serve them to others. The *bucket* is optional S3 storage.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -79,9 +76,9 @@ pub(crate) struct Cluster {
     pub(crate) members: Arc<MembershipState>,
     /// The parts that write this node's log or follow the directory, such as those that announce and expire paths.
     pub(crate) parts: LogWritingComponents,
-    /// Replies to other members' requests to keep a copy of a path, by *promising* that in this node's log.
+    /// Replies to other members' requests for promises.
     pub(crate) promiser: Arc<PromiseResponder>,
-    /// Copies *attachments*, the build logs and realisations of paths, between members.
+    /// Copies attachments between members.
     pub(crate) copier: Arc<AttachmentCopier>,
     pub(crate) context: ClusterContext,
     /// Looks up the paths that members have, in the directory or by querying them.
@@ -293,7 +290,7 @@ impl Cluster {
         Some(&self.collector.as_ref()?.writer.backlog)
     }
 
-    /// Returns the bucket's collector if this node is a keeper, a member that may write the bucket.
+    /// Returns the bucket's collector if this node is a keeper.
     pub(crate) fn keeper(&self) -> Option<&Arc<BucketCollector>> {
         let collector = self.collector.as_ref()?;
         if !self.context.is_keeper() {
@@ -311,7 +308,7 @@ impl Cluster {
         }
     }
 
-    /// Returns the finder of *delegates*: nearby members that download an upstream's NAR once for a local network.
+    /// Returns the finder of the nearby members that download an upstream's NAR once for a local network.
     pub(super) fn delegates(&self) -> DelegateFinder {
         let context = self.context.clone();
         let pulls = Arc::clone(&self.pulls);

@@ -65,7 +65,7 @@ impl From<CommitError> for Failure {
     fn from(error: CommitError) -> Self {
         match error {
             CommitError::Stopped => Self::new(ErrorKind::Busy, error),
-            // A *commit* appends to this node's replicated log. `Busy` would make clients retry and wait for it again.
+            // `Busy` would make clients retry, and wait for the commit to this node's log again.
             CommitError::Refused | CommitError::TimedOut => Self::new(ErrorKind::Conflict, error),
         }
     }

@@ -13,7 +13,7 @@ use crate::api::failure::Failure;
 use crate::cluster::membership::members::now;
 use crate::service::cluster::Cluster;
 
-/// Refuses keyless `scopes` (the caches that a member may read and write) if an older member would ignore the flag.
+/// Refuses keyless `scopes` if an older member would ignore the flag.
 pub(crate) fn check_granters(cluster: &Cluster, scopes: &Scopes) -> Result<(), Failure> {
     if !scopes.is_keyless() {
         return Ok(());
@@ -57,8 +57,7 @@ pub(crate) fn leaking_members(cluster: &Cluster) -> Vec<String> {
     keyless_scopes(cluster).map_or_else(Vec::new, |scopes| older_granters(cluster, &scopes))
 }
 
-/// Returns the union of the scopes of all keyless members, and of this node's keyless *tickets* (invitations) that can
-/// still admit one. A *counted* ticket has a limited number of uses, and an *open* one does not.
+/// Returns the union of the scopes of all keyless members, and of this node's keyless tickets that can still admit one.
 fn keyless_scopes(cluster: &Cluster) -> Option<Scopes> {
     let mut tickets = cluster.members.counted_tickets();
     tickets.retain(|ticket| ticket.uses_left() > 0);

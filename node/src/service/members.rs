@@ -1,10 +1,6 @@
-//! Operations on cluster membership. `membership` founds, resumes and leaves a cluster, and `admins` changes rights.
+//! Operations on cluster membership: founding, joining, leaving and restoring a cluster, tickets and rights.
 //!
-//! - `tickets` and `ticket_withdrawals` issue and cancel the passwords with which machines join.
-//! - A join is `joining` (admission), `first_sync` (fetching the cluster's state), and `cache_names` (name conflicts).
-//! - `reactor` is a member's event loop, and `peer_requests` replies to the queries of other members.
-//! - `backup`, `recovery` (from the S3 bucket) and `refound` (after a stolen key) get a cluster back.
-//! - `adopt_bucket` moves to another bucket, and `declared_config` applies the configured ticket and caches.
+//! A join passes through `joining` (admission), `first_sync` (fetching the logs) and `cache_names` (name conflicts).
 
 pub(crate) mod admins;
 pub(crate) mod adopt_bucket;

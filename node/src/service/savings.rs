@@ -74,8 +74,8 @@ impl TrackedFetch {
         let mut builds = fetches.builds.lock();
         let build = builds.record_output(self.client, self.nar, derivers, Instant::now());
         drop(builds);
-        // A build counts once, at its first output, and as *untimed* until some output reveals its duration. The lock
-        // is held to the end, since Nix fetches the outputs of a build at the same time.
+        // A build counts once, at its first output, and as untimed until some output reveals its duration. The lock is
+        // held to the end, since Nix fetches the outputs of a build at the same time.
         let mut counted = build.counted.lock();
         let output_of = |deriver| {
             candidates

@@ -1,8 +1,8 @@
-//! Searches and describes the paths of a cache: those in this node's store, and those in the cluster's *directory*, its
-//! index of the records in which members announce paths. All functions block on the disk.
+//! Searches and describes the paths of a cache, both in this node's store and in the directory. All functions block on
+//! the disk.
 //!
-//! This machine's Nix store may *offer* its builds to the cache's readers without a push. Only the admin finds them
-//! here: other readers may fetch them by hash, but not list them.
+//! This machine's Nix store may offer its builds to the cache's readers without a push. Only the admin finds them here:
+//! other readers may fetch them by hash, but not list them.
 
 use std::cmp::Reverse;
 use std::collections::HashSet;

@@ -1,6 +1,7 @@
 //! Computes a path's reference count and expiry time, from the store and the records that members announce. A path
-//! expires a retention period after its last use. A pin (a name for a path) keeps its closure from expiring, and with
-//! `ExpiryProtectionScope::Closure`, using a path also counts as a use of all that it needs. All functions block on the disk.
+//! expires a retention period after its last use. A pin keeps its closure from expiring, and with
+//! `ExpiryProtectionScope::Closure`, using a path also counts as a use of all that it needs. All functions block on the
+//! disk.
 //!
 //! For one path, the search follows references backwards, so it reads only the paths that need that one. For all
 //! paths, the cache is read once.
@@ -154,7 +155,7 @@ struct ReferrerSearch<'a> {
     /// The paths that the last step has found.
     frontier: BTreeSet<StorePathHash>,
     found: HashSet<StorePathHash>,
-    /// The ids (*dots*) of the records of found paths, which need not be read again.
+    /// The records of the paths found so far, which need not be read again.
     read: HashSet<RecordId>,
 }
 

@@ -1,5 +1,4 @@
-//! Lists the paths of a cache page by page, with the cluster members and the S3 bucket that store each. A *row* is a
-//! path's entry in this node's store, and a *record* is a member's announcement of a path. Blocks on the disk.
+//! Lists the paths of a cache page by page, with the members and the bucket that store each. Blocks on the disk.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -15,12 +14,12 @@ use crate::caches::{Cache, SharedCache};
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 
-/// Lists one cache for one request. It merges this node's store with the directory of the paths that members announce.
+/// Lists one cache for one request. It merges this node's store with the directory.
 pub(crate) struct PathLister<'a> {
     services: &'a Services,
     cache: &'a Cache,
     shared: Option<(SharedCache, Arc<Cluster>)>,
-    /// Caches the name of each *holder* (a member that stores a NAR) and whether it is offline, which are slow to get.
+    /// Caches the name of each holder and whether it is offline, which are slow to get.
     holders: RefCell<BTreeMap<NodeId, (String, bool)>>,
 }
 
@@ -124,7 +123,7 @@ impl<'a> PathLister<'a> {
         })
     }
 
-    /// Tells which members store a path, and whether it is *durable*, that is, in the bucket.
+    /// Tells which members store a path, and whether it is durable.
     pub(super) fn copies(&self, info: &PathInfo, here: bool) -> PathCopies {
         let mut copies = PathCopies {
             here,

@@ -1,5 +1,4 @@
-//! The maintenance operations of the admin API: garbage collection, verification, and waiting for paths to reach the
-//! *bucket*, the cluster's S3 storage. The store and the bucket keep NARs as *chunks* in large files called *packs*.
+//! The maintenance operations of the admin API: garbage collection, verification, and waiting for the bucket.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -23,7 +22,7 @@ use crate::jobs::gc::collect;
 use crate::service::Services;
 use crate::service::errors::no_such_cache;
 
-/// Collects garbage in the store, and also in the bucket if this node is a keeper, a member that may write there.
+/// Collects garbage in the store, and also in the bucket if this node is a keeper.
 pub(crate) async fn gc(services: &Arc<Services>, request: GcRequest) -> Result<GcReply, Failure> {
     let dry_run = request.dry_run;
     let full = request.full;
@@ -119,7 +118,7 @@ pub(crate) async fn collect_bucket(
     Err(Failure::new(ErrorKind::NoBucket, message))
 }
 
-/// Waits until paths are *durable* (in the bucket) or the time is up, and returns those that are not.
+/// Waits until paths are durable or the time is up, and returns those that are not.
 pub(crate) async fn wait_for_bucket(
     services: &Services,
     request: AwaitUploadRequest,

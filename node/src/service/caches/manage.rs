@@ -1,6 +1,5 @@
-//! Creates, changes and destroys caches, and replaces their keys. A cache is *local* to this node, or *shared* with the
-//! cluster. Only an *owner* (its creator or an administrator) changes a shared one, by writing to its replicated *log*.
-//! A *tenant* is an outsider whose token lets her create caches of her own, which are marked as such.
+//! Creates, changes and destroys caches, and replaces their keys. Only an owner of a shared cache, which is its creator
+//! or an administrator, can change it, and does so by writing to its own log.
 
 use std::sync::Arc;
 
@@ -118,8 +117,8 @@ pub(crate) fn patch_cache(
                     config.set_tenant_mark(is_set);
                 }
             };
-            // The lock excludes other edits. The `applier` normally copies (*adopts*) the settings in the log into the
-            // local cache. That is paused during `save`, so that older settings cannot undo it.
+            // The lock excludes other edits. The `applier` normally copies the settings in the log into the local
+            // cache. That is paused during `save`, so that older settings cannot undo it.
             let _editing = cluster.parts.configs.editing.lock();
             if is_for_all {
                 cluster.parts.applier.change_cache(id, None, change)?;
@@ -188,8 +187,8 @@ fn check_shared(cache: &Cache, patch: &CachePatch) -> Result<(), Failure> {
     Err(Failure::new(ErrorKind::Conflict, message))
 }
 
-/// Destroys a cache, cluster-wide if it is shared. Without ownership, that works only for an administrator and an
-/// *orphaned* cache, whose creators are all revoked. Blocks on the disk.
+/// Destroys a cache, cluster-wide if it is shared. Without ownership, that works only for an administrator and a cache
+/// whose creators are all revoked. Blocks on the disk.
 pub(crate) fn destroy_cache(services: &Services, name: &CacheName) -> Result<Arc<Cache>, Failure> {
     let cache = find_cache(services, name)?;
     match services.as_shared(&cache) {
@@ -260,8 +259,8 @@ pub(crate) fn replace_key(
     Ok(cache)
 }
 
-/// A *keeper*, a member that writes the S3 bucket, copies the logs to a *journal* there. On a keeper, this waits until
-/// a key change is in the journal, so that a cluster that is rebuilt from the bucket keeps the change.
+/// On a keeper, waits until a key change is in the journal, so that a cluster that is rebuilt from the bucket keeps the
+/// change.
 pub(crate) async fn wait_for_key_journal(services: &Services) {
     if let Some(cluster) = services.cluster.get()
         && let Some(keeper) = cluster.keeper()
@@ -270,7 +269,7 @@ pub(crate) async fn wait_for_key_journal(services: &Services) {
     }
 }
 
-/// Refuses an *ended* (retired) key. The cluster's logs are checked too, for keys retired before this node joined.
+/// Refuses a retired key. The cluster's logs are checked too, for keys retired before this node joined.
 fn refuse_ended(services: &Services, key: &PublicKey) -> Result<(), CacheError> {
     if let Some(cluster) = services.cluster.get()
         && let Some(cache) = cluster

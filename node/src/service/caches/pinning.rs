@@ -1,7 +1,8 @@
-//! Sets, removes and looks up pins. A pin is a name for a path, and protects its closure from expiry and eviction.
-//! Setting it again adds a *revision*, of which the newest `keep` stay. Only a *published* pin is visible to readers.
-//! In a cache that the cluster shares, a pin is written to this node's replicated *log* of changes. It takes effect
-//! once that reaches the members that store the closure (*holders*), or that write the S3 bucket (*keepers*).
+//! Sets, removes and looks up pins.
+//!
+//! Setting a pin again adds a *revision*, of which the newest `keep` stay. Only a published pin is visible to readers.
+//! In a shared cache, a pin is written to this node's log. It takes effect once that reaches the holders of the
+//! closure, or the keepers.
 
 use std::cmp::Reverse;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! Lists the paths that a token's *subject* (the user that it names) has pushed. Each node records only the pushes that
-//! it received itself, in its `push_log`, so the other members are queried.
+//! Lists the paths that a subject has pushed. Each node records only the pushes that it received itself, in its
+//! `push_log`, so the other members are queried.
 
 use std::collections::BTreeSet;
 use std::ops::Bound::{Excluded, Unbounded};

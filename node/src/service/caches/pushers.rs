@@ -1,6 +1,5 @@
-//! Looks up which member has pushed a path, and which paths a member has pushed. The pushers are in this node's *row*
-//! of the path, and in the *records* that members write to their replicated logs. A *dot* is a record's id, and names
-//! its author. All functions block on the disk.
+//! Looks up which member has pushed a path, and which paths a member has pushed. The pushers are in this node's row of
+//! the path, and in the members' records. All functions block on the disk.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -27,7 +26,7 @@ impl Services {
         self.push_by_node(self.local.identity().node_id(), caller)
     }
 
-    /// Like `own_push`, for a client of `node`. A *temporary* node is that of a CI job.
+    /// Like `own_push`, for a client of `node`.
     pub(crate) fn push_by_node(&self, node: NodeId, caller: &Caller) -> PushAttribution {
         let subject = match caller {
             Caller::Token(token) => token.subject.clone(),

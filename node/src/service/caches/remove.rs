@@ -1,6 +1,5 @@
-//! Removes paths from a cache, on all members if the cluster shares it. A *quarantine* also keeps automatic pushes from
-//! bringing a path back. The closure of a pin (a protected name for a path) stays unless the removal is forced. A *row*
-//! is a path's entry in this node's store. Members announce paths and removals as *records* in their replicated *logs*.
+//! Removes or quarantines paths of a cache, on all members if it is shared. The closure of a pin stays unless the
+//! removal is forced.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -75,7 +74,7 @@ pub(crate) fn remove_paths(
             services.local.narinfos.invalidate(&(cache.serial, *hash));
         }
         if let Some((shared, cluster)) = services.as_shared(cache) {
-            // The paths are hidden until the removal is applied. This node's *promises* to keep copies of them end too.
+            // The paths are hidden until the removal is applied. This node's promises to keep copies of them end too.
             cluster.finder.hide(shared.id, &to_remove);
             let reason = if request.quarantine {
                 RemovalReason::Quarantine
@@ -175,7 +174,7 @@ fn referrers(
     Ok(found.into_iter().map(|info| info.path).collect())
 }
 
-/// Looks a path up in the store, even if it is damaged, and then in the *directory* of the paths that members announce.
+/// Looks a path up in the store, even if it is damaged, and then in the directory.
 fn find_listed(
     services: &Services,
     cache: &Cache,

@@ -1,5 +1,4 @@
-//! Gathers the current values of the cluster's Prometheus metrics from its parts. [`ClusterValues`] has their help
-//! texts. Each member has a replicated *log* of *segments* (batches of records), and a *flight* is a NAR's download.
+//! Gathers the current [`ClusterValues`] for Prometheus from the cluster's parts.
 
 use crate::cluster::exchange::BanCause;
 use crate::metrics::Origin;

@@ -1,8 +1,7 @@
-//! Changes the rights of members, and adds and removes administrators, the members that have the cluster key.
+//! Changes the rights of members, and adds and removes administrators.
 //!
-//! Rights are a role (a *keeper* may write the S3 bucket) and *scopes*, the caches that the member may read and write.
-//! With *keyless* scopes (`--no-key`), it gets no signing keys, and others sign its pushes. New rights spread through
-//! the members' replicated logs, and are *pending* until the member has a new certificate that includes them.
+//! Rights are a role and scopes. New rights spread through the logs, and are pending until the member has a new
+//! certificate that includes them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -150,8 +149,8 @@ pub(crate) async fn step_down(cluster: &Cluster) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Gives an existing member the rights of a ticket (an invitation), and returns whether it did. A *counted* ticket
-/// records its uses, and applies only at a member's first. A keyless member stays keyless. Blocks on the disk.
+/// Gives an existing member the rights of a ticket, and returns whether it did. A counted ticket records its uses, and
+/// applies only at a member's first. A keyless member stays keyless. Blocks on the disk.
 pub(crate) fn redeem_ticket_for(
     cluster: &Cluster,
     member: NodeId,
@@ -180,7 +179,7 @@ pub(crate) fn redeem_ticket_for(
         TicketKind::Open(_) if now() > not_after => {
             return Err(AdmissionRefusal::TicketExpired { not_after });
         }
-        // An *open* ticket can be reused, which could undo `member set`. So it applies only if no rights were ever set.
+        // An open ticket can be reused, which could undo `member set`. So it applies only if no rights were ever set.
         TicketKind::Open(_) => (ticket.terms(), rights.is_none()),
     };
     if should_apply {

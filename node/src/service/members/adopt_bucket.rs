@@ -8,8 +8,8 @@ use crate::service::Services;
 use crate::service::members::admins::require_admin;
 use crate::sys::log::chain;
 
-/// Marks the bucket as the cluster's by writing its *genesis* (founding record) there. The members do not fill a bucket
-/// without that mark, so this also wakes the task that waits to upload the `backlog` of paths.
+/// Marks the bucket as the cluster's by writing its genesis there. The members do not fill a bucket without that mark,
+/// so this also wakes the task that waits to upload the `backlog` of paths.
 pub(crate) async fn adopt_bucket(services: &Services) -> Result<(), Failure> {
     let cluster = services.require_cluster()?;
     require_admin(&cluster)?;

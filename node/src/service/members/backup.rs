@@ -1,5 +1,5 @@
-//! Creates and restores a cluster's backup: its key, its *genesis* (founding record) and its members' addresses.
-//! Restoring it makes a node an administrator, a member that has the cluster key and so admits and revokes others.
+//! Creates and restores a cluster's backup: its key, its genesis and its members' addresses. Restoring it makes a node
+//! an administrator.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -83,7 +83,7 @@ pub(crate) async fn restore(services: &Arc<Services>, text: &str) -> Result<Rest
     records
         .blocking(|records| records.members.force_own_renewal())
         .await?;
-    // An *unopened* cache is a private one whose read key this node does not have yet.
+    // A private cache stays unopened until this node has its read key.
     let has_keys = || async {
         let shared = cluster.context.local.caches.shared();
         !cluster.view.has_pending_rights(me)
@@ -99,7 +99,7 @@ pub(crate) async fn restore(services: &Arc<Services>, text: &str) -> Result<Rest
     })
 }
 
-/// Joins with tickets (invitations) that the backup's key signs. A ticket holds few addresses, so several are tried.
+/// Joins with tickets that the backup's key signs. A ticket holds few addresses, so several are tried.
 async fn join_with_backup(services: &Arc<Services>, backup: &ClusterBackup) -> Result<(), Failure> {
     let mut failures = Vec::new();
     if let Some(genesis) = &backup.genesis {

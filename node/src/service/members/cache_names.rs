@@ -1,6 +1,5 @@
-//! Resolves name conflicts when a node joins a cluster and *adopts* its caches, that is, creates them here. A local
-//! cache gives its name up to the cluster's cache. A cache here is either *shared* (`shared_as` is its cluster-wide
-//! id), purely local, or *detached*: it was shared until this node left the cluster that its setting `left` names.
+//! Resolves name conflicts when a node joins a cluster and adopts its caches. A local cache gives its name up to the
+//! cluster's cache. A cache is *detached* if it was shared until this node left the cluster that its `left` names.
 
 use std::sync::Arc;
 

@@ -85,7 +85,7 @@ impl ConfigApplier {
         *known = faults;
     }
 
-    /// Joins with the configured ticket (invitation). Its hash is saved, so the node does not rejoin after `leave`.
+    /// Joins with the configured ticket. Its hash is saved, so the node does not rejoin after `leave`.
     async fn join_once(&self) -> Result<(), String> {
         let services = &self.0;
         let hash_file = self.0.local.data.used_ticket();

@@ -1,5 +1,4 @@
-//! The second half of a join, after admission: fetches the members' *logs*, the signed records of their changes, and
-//! then *adopts* the cluster's caches, that is, creates them on this node.
+//! The second half of a join, after admission: fetches the members' logs, and then adopts the cluster's caches.
 //!
 //! Any log may create a cache or send this node the key that decrypts a private one, so all logs are needed in full.
 //! The work has no deadline, does not depend on the client that asked for it, and resumes after a restart.

@@ -1,6 +1,5 @@
-//! Joins a cluster with a *ticket*, an invitation with members' addresses: gets admitted by a member, stores the
-//! credentials, and starts the membership. Any member redeems an *open* ticket, but only its issuer a *counted* one,
-//! whose uses are limited. A *temporary* member is a CI job's node. The *first sync* then fetches the cluster's state.
+//! Joins a cluster with a ticket: gets admitted by a member, stores the credentials, and starts the membership. The
+//! first sync then fetches the cluster's state.
 
 use std::sync::Arc;
 

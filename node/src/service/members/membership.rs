@@ -1,8 +1,4 @@
 //! Founds a cluster, resumes the membership after a restart, leaves the cluster, and revokes members.
-//!
-//! Each member publishes its changes in its own replicated *log*. A *promise* is its record there that it keeps a path
-//! until another member or the bucket has it. *Attachments* are the build logs and realisations of paths. An
-//! *administrator* has the cluster key, and a cache's *owner* has the key that controls that cache.
 
 use std::future::ready;
 use std::sync::Arc;
@@ -92,7 +88,7 @@ pub(crate) async fn leave(
     let attached = attached.await?;
     let untaken = hand_over_attachments(&cluster.copier, attached, &cluster.exchange).await?;
     let logs = untaken.iter().filter(|key| key.starts_with(LOGS)).count();
-    // Announce all the latest reads (*touches*), unfiltered. Otherwise paths that only this node has used would expire.
+    // Announce all the latest reads, unfiltered. Otherwise paths that only this node has used would expire.
     let retention = &parts.retention;
     let reads = retention.blocking(|retention| retention.announce_touches(|_, _| true));
     log_failure(reads.await);
@@ -123,7 +119,7 @@ fn members_taking_no_copies(cluster: &Cluster) -> Vec<String> {
 /// their signing key, since the others belong to the cluster. The caller holds the membership lock.
 pub(crate) async fn detach(services: &Arc<Services>, cluster: Arc<Cluster>) -> Result<(), Failure> {
     let announcer = Arc::clone(&cluster.parts.announcer);
-    // *Quarantines* (bans on bad paths) must outlast the membership. This may fail: leaving must work on a full disk.
+    // Quarantines must outlast the membership. This may fail: leaving must work on a full disk.
     if let Err(error) = blocking(move || announcer.save_quarantines()).await {
         tracing::warn!(
             cause = chain(&error),
@@ -162,8 +158,8 @@ pub(crate) async fn detach(services: &Arc<Services>, cluster: Arc<Cluster>) -> R
 }
 
 /// Whether another machine has used this node's id, as after a disk was cloned: the id's log has two histories, or the
-/// cluster has *forgotten* the id as a CI job that ended, or a clone was detected. This node then takes a new id when
-/// it leaves, and gives up neither membership nor rights, since the other machine would lose them too.
+/// cluster has forgotten the id as a CI job that ended, or a clone was detected. This node then takes a new id when it
+/// leaves, and gives up neither membership nor rights, since the other machine would lose them too.
 async fn is_id_shared(cluster: &Cluster) -> bool {
     let clones = Arc::clone(&cluster.members.clones);
     cluster.view.has_forked(cluster.context.me)
@@ -171,7 +167,7 @@ async fn is_id_shared(cluster: &Cluster) -> bool {
         || blocking(move || clones.has_clone_run()).await
 }
 
-/// Revokes a member, withdraws the *tickets* (invitations) that it used, and reports what the operator still has to do.
+/// Revokes a member, withdraws the tickets that it used, and reports what the operator still has to do.
 pub(crate) async fn revoke(services: &Arc<Services>, node: &str) -> Result<RevokeReply, Failure> {
     let cluster = services.require_cluster()?;
     let node: NodeId = node
@@ -216,7 +212,7 @@ pub(crate) async fn revoke(services: &Arc<Services>, node: &str) -> Result<Revok
         let cache = services.local.caches.find_shared(&id);
         cache.map_or(name, |cache| cache.name.clone())
     };
-    // Nobody can change the revoked node's caches any more, unless an *escrow* gave their owner key to administrators.
+    // Nobody can change the revoked node's caches any more, unless their owner key is in escrow.
     let mut orphaned = cluster.view.caches_created_by(node);
     orphaned.retain(|(id, _)| cluster.view.directory().escrows(*id).is_empty());
     // A signing key must be rotated if the node was entitled to it, or was granted one of any generation (0 or later).
@@ -347,7 +343,7 @@ pub(crate) async fn start(
     }
 }
 
-/// Starts a cluster's parts, its event loop (the *reactor*), and the rest of an unfinished join.
+/// Starts a cluster's parts, its event loop, and the rest of an unfinished join.
 async fn launch(
     services: &Arc<Services>,
     credentials: Credentials,

@@ -1,5 +1,5 @@
 //! Dispatches each query from another member of the cluster to the part of this node that replies to it.
-//! `Keep` asks for a *promise*, a commitment to keep a copy of a path. Older versions send `Legacy` queries instead.
+//! Older versions send `LegacyFetchPaths` and `LegacyPromise` instead of `Keep`.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -68,7 +68,6 @@ pub(crate) async fn respond(
             let copies = &cluster.parts.promises.bucket_copies;
             PeerReply::InBucket(copies.reply_to_member(from, cache, versions).await?)
         }
-        // This lists the paths that one token's user has pushed to this node.
         PeerQuery::PushedBy(request) => {
             reply_to_pushed_by(&cluster, services, from, request).await?
         }
@@ -125,7 +124,6 @@ fn respond_blocking(cluster: &Arc<Cluster>, from: NodeId, query: PeerQuery) -> O
             let peers = peers_for(from, &connected, peer_exchange::random_index());
             Some(PeerReply::Peers(peers))
         }
-        // Blobs, also called attachments, are build logs and realisations.
         PeerQuery::Blob { cache, key } => {
             Some(PeerReply::Blob(cluster.context.blob_for(from, cache, &key)))
         }
@@ -136,12 +134,11 @@ fn respond_blocking(cluster: &Arc<Cluster>, from: NodeId, query: PeerQuery) -> O
             cluster, from,
         ))),
         PeerQuery::IsAdmin => Some(PeerReply::IsAdmin(cluster.members.is_admin())),
-        // The sender, already a member, requests the rights of a ticket (an invitation to the cluster).
+        // The sender, already a member, requests the rights of a ticket.
         PeerQuery::Redeem(ticket) => Some(PeerReply::Redeem(admins::redeem_ticket_for(
             cluster, from, &ticket.0,
         ))),
         PeerQuery::IsLeaving => Some(PeerReply::IsLeaving(cluster.parts.promises.is_leaving())),
-        // *Claims* say which derivations a member is building, so that none is built twice.
         PeerQuery::Claims(report) => Some(PeerReply::Claims(
             cluster.builds.exchange.respond(from, report),
         )),
@@ -169,7 +166,7 @@ fn respond_blocking(cluster: &Arc<Cluster>, from: NodeId, query: PeerQuery) -> O
         PeerQuery::Countersign { cache, hashes } => {
             Some(sign_for_peer(&cluster.context, from, cache, &hashes))
         }
-        // Only a *keeper*, a member that may write the S3 bucket, takes reports of damaged *packs* (data files) there.
+        // Only a keeper takes reports of damaged packs in the bucket.
         PeerQuery::Damaged(packs) => {
             let shared = &cluster.keeper()?.writer.bucket;
             shared.receive_suspects(packs).then_some(PeerReply::Damaged)

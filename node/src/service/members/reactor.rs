@@ -1,8 +1,5 @@
-//! The cluster's event loop. Members write their changes to replicated *logs*, which add up to the *directory*. This
-//! loop applies the directory's changes to this node, and passes the members' queries to `peer_requests.rs`.
-//!
-//! A *dot* is the id of a log record. A *keeper* is a member that writes paths to the S3 bucket, which makes them
-//! *durable*. A *promise* is a member's record that it keeps a copy. An `ApplyStep` updates a part of the local state.
+//! The cluster's event loop. It applies the directory's changes to this node, and passes the members' queries to
+//! `peer_requests.rs`.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -100,7 +97,7 @@ fn write_due_records(services: &Services, parts: &LogWritingComponents) {
     parts.applier.run_or_retry(steps_at_start());
 }
 
-/// Applies directory changes locally. Caches and *pins* (protected paths) come first: they determine what is needed.
+/// Applies directory changes locally. Caches and pins come first: they determine what is needed.
 pub(crate) fn apply_changes(cluster: &Cluster, changes: Vec<DirectoryChange>) {
     let parts = &cluster.parts;
     let events = &cluster.context.events;
@@ -138,8 +135,8 @@ pub(crate) fn apply_changes(cluster: &Cluster, changes: Vec<DirectoryChange>) {
                 }
             }
             DirectoryChange::Cache(_) => {
-                // The change may have retired a signing key. The *journal*, the bucket's copy of the logs, is updated
-                // now, so that a cluster that is rebuilt from the bucket does not get that key back.
+                // The change may have retired a signing key. The journal is updated now, so that a cluster that is
+                // rebuilt from the bucket does not get that key back.
                 if let Some(keeper) = cluster.keeper() {
                     keeper.writer.backlog.request_journal_write();
                 }

@@ -1,6 +1,5 @@
-//! Rebuilds a cluster that has lost all members, from the cluster key and the S3 bucket. Each member had a *log* of its
-//! changes, in batches called *segments*. *Keepers*, the members that write the bucket, copied the logs into *journals*
-//! there. The logs also contain the keys that control the caches *in escrow*, that is, encrypted for the cluster key.
+//! Rebuilds a cluster that has lost all members, from the cluster key and the bucket. The keepers' journals there have
+//! the members' logs, and the logs have the caches' owner keys in escrow.
 
 use std::collections::BTreeMap;
 use std::future::ready;
@@ -105,7 +104,7 @@ pub(crate) async fn rebuild(
     })
 }
 
-/// Finds the founding record (*genesis*) of the cluster that `key` has founded. `requested` chooses among several.
+/// Finds the genesis of the cluster that `key` has founded. `requested` chooses among several.
 async fn find_genesis(
     remote: &dyn Bucket,
     name: &str,

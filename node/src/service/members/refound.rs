@@ -43,7 +43,7 @@ pub(crate) async fn refound(
         return Err(Failure::new(ErrorKind::Conflict, message));
     }
     let shared = old.context.local.caches.shared();
-    // *Pins* protect paths from expiry. They are copied to the store, as the cluster's logs are about to be deleted.
+    // The pins are copied to the store, as the cluster's logs are about to be deleted.
     let pins = shared.iter().map(|cache| ApplyStep::Pins(cache.id));
     let pins: Vec<ApplyStep> = pins.collect();
     let applier = &old.parts.applier;

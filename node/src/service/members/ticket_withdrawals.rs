@@ -1,5 +1,5 @@
-//! Lists and withdraws the *tickets* with which machines join a cluster. A *counted* ticket admits a set number of
-//! nodes, through the administrator that printed (issued) it. An *open* ticket admits any number, through any member.
+//! Lists and withdraws tickets. A *counted* ticket admits a set number of nodes, and only through its issuer. An *open*
+//! ticket admits any number, through any member.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -91,7 +91,7 @@ pub(crate) async fn withdraw(
     Ok(TicketRevokeReply { id, unheeding })
 }
 
-/// Applies the withdrawal here, and writes it to this node's replicated log, from which the other members learn it.
+/// Applies the withdrawal here, and writes it to this node's log, from which the other members learn it.
 async fn log_withdrawal(cluster: &Cluster, ticket: NodeId) -> Result<(), Failure> {
     let subject = RevocationSubject::withdrawal(ticket);
     let known = cluster.members.view().revocations.signed(subject).cloned();

@@ -1,5 +1,4 @@
-//! Issues *tickets*, the invitations with which nodes join a cluster, and gives a ticket's rights to a member. The
-//! rights are a role and *scopes*: the caches to read and write, without their signing keys if they are *keyless*.
+//! Issues tickets, and gives a ticket's rights to a node that is a member already.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

@@ -7,10 +7,10 @@ use crate::service::state::ticket_file::has_unused_ticket;
 /// The reason why a push to a cache would not reach the other members now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PushBlocker {
-    /// The node is joining a cluster, or has an unused *ticket* (invitation) for one. That cluster may have a cache of
-    /// this name, and paths that were pushed now would stay in the local one.
+    /// The node is joining a cluster, or has an unused ticket for one. That cluster may have a cache of this name, and
+    /// paths that were pushed now would stay in the local one.
     NotJoined,
-    /// This member gets no signing key (`--no-key`), and no *signer*, a member that has the key, is connected.
+    /// This member gets no signing key (`--no-key`), and no member that has the key is connected.
     NoSigner,
 }
 

@@ -1,7 +1,7 @@
 //! The last step of a push: assembles NARs from uploaded chunks, verifies the client's claims, and publishes the paths.
-//! The client skips chunks that the node has, but must *prove* that it has their bytes. Otherwise, knowing a hash would
-//! be enough to publish, and then read, a chunk of another cache. The *plan* is the first request of a push, which
-//! lists its paths and opens the *session* that tracks its uploads and proofs.
+//!
+//! The client skips chunks that the node has, but must prove that it has their bytes. Otherwise, knowing a hash would
+//! be enough to publish, and then read, a chunk of another cache.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -100,8 +100,8 @@ impl PushCommitter {
         Ok((checked, publication))
     }
 
-    /// Whether the path has a newer quarantine (a removal as bad) than the one, if any, that the plan reported to the
-    /// client. A push brings a quarantined path back only if the client knew of that quarantine.
+    /// Whether the path has a newer quarantine than the one, if any, that the plan reported to the client. A push
+    /// brings a quarantined path back only if the client knew of that quarantine.
     fn is_quarantined_since_plan(
         &self,
         check: &QuarantineCheck<'_>,

@@ -1,8 +1,8 @@
-//! Finds the builds that would be lost with this machine, and why. A build is *safe* (`WithTeam`) once the S3
-//! bucket or a *server* (a member that keeps all paths) has it, or any other member if there is no server.
+//! Finds the builds that would be lost with this machine, and why. A build is safe (`WithTeam`) once the bucket or a
+//! server has it, or any other member if there is no server.
 //!
-//! A build waits in the *queue* of automatic pushes, is pushed to a cache, waits in the `announcer`, and is published
-//! in this node's log, which the `directory` indexes. These are read in that order, so a build that moves on is found.
+//! A build waits in the queue of automatic pushes, is pushed to a cache, waits in the `announcer`, and is published in
+//! this node's log, which the `directory` indexes. These are read in that order, so a build that moves on is found.
 //! Long lists are only sampled, and the rest is estimated. All functions block on the disk.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -228,7 +228,7 @@ impl<'a> UnreplicatedCounter<'a> {
 
     /// Counts this node's pushes that are not safe. To avoid a full scan, it checks only the paths that are not in the
     /// log yet, those that the last background scan `listed`, and those logged since. It adds estimates for the paths
-    /// that did not fit that list (`unlisted`), and for the unread ones of a newly shared cache (`unpaged`).
+    /// that did not fit that list (`unlisted`), and for the unread ones of a newly shared cache.
     fn add_pushed(&mut self) {
         let id = self.copies.cache.id;
         let context = &self.cluster.context;
@@ -309,7 +309,7 @@ impl<'a> UnreplicatedCounter<'a> {
         self.findings.builds.add(OnlyHereReason::Absent, count, 0);
     }
 
-    /// Counts the queued builds. Those that depend on a private or quarantined path are *held back*, and counted apart.
+    /// Counts the queued builds. Those that are held back are counted apart.
     fn add_queued(&mut self, mut queued: QueuedPaths<'_>, target: Option<&QueuePushTarget>) {
         let no_filter = PathFilter::default();
         let filter = target.map_or(&no_filter, |target| &target.filter);
@@ -374,7 +374,7 @@ impl<'a> UnreplicatedCounter<'a> {
     fn why_not_copied(&self) -> OnlyHereReason {
         let context = &self.cluster.context;
         let view = &context.view;
-        // A *keeper* is a member that may write the bucket. While one is available, it copies the paths there.
+        // While a keeper is available, it copies the paths to the bucket.
         let writes_bucket = context.is_keeper()
             && view
                 .bucket

@@ -1,7 +1,5 @@
 //! The first steps of a push: compares the client's *plan*, its list of paths, with the cache, opens a session, says
-//! which chunks to send, and stores them. `commit.rs` has the last step. A session's *lease* protects its chunks from
-//! collection. A *quarantined* path was removed as bad, and automatic pushes must not bring it back. To *announce* a
-//! path is to tell the cluster of it with a *record* in this node's replicated log. A *temporary* member is a CI job.
+//! which chunks to send, and stores them. `commit.rs` has the last step.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufRead, Read};
@@ -63,7 +61,7 @@ pub(crate) fn plan_push(
     // concurrent removal. A path may be gone already, so this then sorts the paths again, without rehashing their NARs.
     let reannounce = |present: &[StorePathHash]| -> Result<PathsByPresence, Failure> {
         if !plan.dry_run {
-            // `touch` records a use. It comes first, because the announcement carries the time of the last use.
+            // The use is recorded first, because the announcement carries the time of the last use.
             touch(present);
             let mut push = services.own_push(caller);
             push.references = plan.references.clone();
@@ -198,7 +196,7 @@ fn partition_paths<'a>(
 struct CiJobSkipCheck {
     cluster: Arc<Cluster>,
     cache: CacheId,
-    /// The *servers* that are online: members that stay on and keep all paths of the cache.
+    /// The cache's servers that are online.
     servers: Vec<NodeId>,
 }
 
@@ -260,7 +258,7 @@ fn removed_paths(
     let mut removed = Vec::new();
     for PlanPath { hash, nar_hash, .. } in absent {
         let is_removed_in_cluster = shared.as_ref().is_some_and(|(shared, cluster)| {
-            // `push_time` moves the given time past any *tombstone* (removal record), so a result above 0 shows one.
+            // `push_time` moves the given time past any tombstone, so a result above 0 shows one.
             let has_tombstone = cluster.view.push_time(shared.id, hash, UnixTime(0)) > UnixTime(0);
             has_tombstone || is_removed(&cluster.view, shared.id, hash)
         });
@@ -414,7 +412,7 @@ pub(crate) fn store_chunks(
 #[derive(Default)]
 struct ChunkBatch {
     headers: Vec<ChunkHeader>,
-    /// Their *frames* (zstd-compressed bytes), one after the other.
+    /// Their frames, one after the other.
     bytes: Vec<u8>,
 }
 

@@ -1,5 +1,4 @@
-//! Finds the private paths that a push to a public cache would expose, so that the client can leave them out. A path is
-//! *private* if a private cache has signed it or has ever had it, unless it is *published*: a public cache has it too.
+//! Finds the private paths that a push to a public cache would expose, so that the client can leave them out.
 //!
 //! The response must not reveal what a private cache contains. So a caller that may not read that cache learns only of
 //! paths for which it presents the cache's signature.
@@ -58,8 +57,8 @@ pub(crate) async fn find_private(
         .await
 }
 
-/// Returns the paths of which members may know more: this node lacks the *read key* that decrypts some private cache's
-/// list of paths, or is a CI job (a temporary member), which does not know what private caches had earlier. Blocks.
+/// Returns the paths of which members may know more: this node lacks the read key of some private cache, or is a CI
+/// job, which does not know what private caches had earlier. Blocks.
 fn paths_to_query(cluster: &Cluster, paths: &[PathInfo]) -> Vec<StorePathHash> {
     let privacy = cluster.context.local.privacy.now();
     let needs_history = cluster.members.files.is_temporary() && privacy.has_private_caches();
@@ -104,8 +103,8 @@ fn build_report(
             }
             add_member_keys(&mut evidence, &snapshot, reported, info);
         }
-        // A *tenant* is an outsider with caches on this node, who could make any path private by pushing it. So such a
-        // cache, if the client's Nix does not trust its key, counts only if the caller itself has pushed the path.
+        // A tenant could make any path private by pushing it. So a tenant's cache, if the client's Nix does not trust
+        // its key, counts only if the caller itself has pushed the path.
         for cache in mem::take(&mut evidence.in_tenant_caches) {
             if has_pushed(services, caller, &cache, info) {
                 evidence.stored_in.push(cache);
@@ -151,8 +150,8 @@ fn add_member_keys(
         .take_if(|cause| *cause == UnknownAudienceCause::MissingReadKey);
 }
 
-/// Whether the user (`subject`) of the caller's token has pushed the path to the cache `to`. This node's list of
-/// pushers is consulted because the client's machine may have no node, and then keeps no record of its own pushes.
+/// Whether the subject of the caller's token has pushed the path to the cache `to`. This node's list of pushers is
+/// consulted because the client's machine may have no node, and then keeps no record of its own pushes.
 fn has_pushed(services: &Services, caller: &Caller, to: &PrivateCacheId, info: &PathInfo) -> bool {
     let Caller::Token(token) = caller else {
         return false;

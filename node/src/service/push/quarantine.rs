@@ -1,5 +1,4 @@
-//! Finds out whether a push would bring back a quarantined path: one that was removed as bad, and that automatic pushes
-//! must not restore. A *version* is one particular NAR of a path. Times are Unix seconds. Methods block on the disk.
+//! Finds out whether a push would bring back a quarantined path. Times are Unix seconds. Methods block on the disk.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,7 +14,7 @@ use crate::local_node::removals::QuarantineTimes;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 
-/// Looks up quarantines in the *directory* (an index of the change *records* that members publish) and in local lists.
+/// Looks up quarantines in the directory and in local lists.
 pub(super) struct QuarantineCheck<'a> {
     services: &'a Services,
     cache: &'a Cache,
@@ -78,7 +77,7 @@ impl<'a> QuarantineCheck<'a> {
         Ok(contents)
     }
 
-    /// Returns when a path was quarantined, unless a later push of these contents has *lifted* (ended) the quarantine.
+    /// Returns when a path was quarantined, unless a later push of these contents has lifted the quarantine.
     pub(super) fn quarantined_at(
         &self,
         hash: StorePathHash,

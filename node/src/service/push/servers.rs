@@ -1,8 +1,7 @@
-//! Finds out why *servers*, the members with `mesh.copies = "all"`, do not have some pushed paths yet: they are
-//! offline, full, or still copying.
+//! Finds out why servers do not have some pushed paths yet: they are offline, full, or still copying.
 //!
 //! Only a server knows whether a path fits, so it is sent a request to keep the paths. That starts no copy which the
-//! server would not make by itself. A *version* is one particular NAR of a store path.
+//! server would not make by itself.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! A worker that ends idle push sessions, which protect a client's uploaded chunks from garbage collection. When the
-//! store is short of space, it uses the shorter idle limit for abandoned sessions. `step` returns the time to sleep.
+//! A worker that ends idle push sessions. When the store is short of space, it uses the shorter idle limit for
+//! abandoned sessions.
 
 use std::convert::Infallible;
 use std::sync::Arc;

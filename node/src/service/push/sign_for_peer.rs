@@ -1,6 +1,6 @@
 //! The signer's side of remote signing: signs and publishes a path that was pushed to a member without the cache's key.
-//! That member (`from`) repeats its request while the reply is `Working`, and tries another signer after `NotHere`.
-//! Its code is in [`super::signing`]. A *quarantine* removes a path as bad, and stops automatic pushes of it.
+//! That member (`from`) repeats its request while the reply is `Working`, and tries another signer after `NotHere`. Its
+//! code is in [`super::signing`].
 
 use std::slice::from_ref;
 use std::sync::Arc;
@@ -51,7 +51,7 @@ pub(crate) async fn sign_for(
         _ => SignReply::Working,
     };
     if let SignReply::Signed(_) = reply {
-        // *Watchers* are distant members whose lookups do not wait for this node unless it has told them of a push.
+        // The lookups of distant members do not wait for this node unless it has told them of a push.
         cluster.finder.notices.notify_watchers().await;
     }
     reply
@@ -170,8 +170,8 @@ fn refuse_unseen_quarantine(cluster: &Cluster, record: &PathRecord) -> Result<()
     Ok(())
 }
 
-/// Keeps a CI job (a *temporary* member) from pushing a private cache's path to a public one unnoticed. Older jobs do
-/// not check that themselves. The job learns only of caches that it may read, or whose signature it presents.
+/// Keeps a CI job from pushing a private cache's path to a public one unnoticed. Older jobs do not check that
+/// themselves. The job learns only of caches that it may read, or whose signature it presents.
 fn refuse_private(
     cluster: &Cluster,
     cache: &Cache,
@@ -182,8 +182,8 @@ fn refuse_private(
         return Ok(());
     }
     let context = &cluster.context;
-    // `&[]` stands for the keys that the job's Nix trusts. They tell which outsiders' caches it uses, and only the job
-    // knows them. `stored_in` lists the private caches that have the path, and the *audience* is who may see it.
+    // `&[]` stands for the keys that the job's Nix trusts. They tell which tenants' caches it uses, and only the job
+    // knows them.
     let mut inputs = context.local.privacy.for_client(&[], &[]).inputs(info);
     inputs
         .stored_in
@@ -202,7 +202,7 @@ fn refuse_private(
     }
 }
 
-/// Decodes the path's *record* (metadata). A long one is sent as its 32-byte hash, and this blocks to fetch it.
+/// Decodes the path's record. A long one is sent as its 32-byte hash, and this blocks to fetch it.
 fn read_path_record(
     cluster: &Cluster,
     from: NodeId,

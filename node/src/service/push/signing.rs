@@ -12,7 +12,6 @@
 //! Tokens are secrets. A token is sent only to its issuer and to nodes that gain no rights from it.
 //!
 //! This file is the requester, which polls the signer ([`super::sign_for_peer`]) until the work is done or times out.
-//! A *record* is a path's entry in a member's log, by which the cluster learns of the path.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -492,8 +491,8 @@ fn grants_only_writing(rights: &CacheRights, cache: &CacheName) -> bool {
     })
 }
 
-/// Builds the record of a path whose NAR is stored locally. It names the last quarantine (removal as bad) of the path
-/// that this node has seen, so that the signer can refuse a push that would lift a newer one.
+/// Builds the record of a path whose NAR is stored locally. It names the last quarantine of the path that this node has
+/// seen, so that the signer can refuse a push that would lift a newer one.
 fn build_record(
     context: &ClusterContext,
     cache: CacheId,

@@ -21,8 +21,8 @@ use crate::sys::pipe::BodyReader;
 
 impl Services {
     /// Tells the cluster again of the closure of a newly uploaded path. Nix does not push paths that it finds here, and
-    /// a peer unaware of the new path may have removed its references. Paths in `recently_announced` are skipped. That
-    /// map is keyed by the cache's local id (`serial`) and the path; each entry counts 1 towards its size. This blocks.
+    /// a peer unaware of the new path may have removed its references. Paths in `recently_announced` are skipped. This
+    /// blocks.
     pub(crate) fn reannounce_references(
         &self,
         caller: &Caller,

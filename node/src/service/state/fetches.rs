@@ -1,5 +1,5 @@
 //! Remembers Nix's latest fetches, so that the savings statistics count retries and range requests as one fetch, and
-//! the outputs of one derivation as one build. The `1` in each `insert` into an `ExpiringMap` is the entry's weight.
+//! the outputs of one derivation as one build.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;

@@ -1,5 +1,4 @@
-//! The progress of a join after admission: the node fetches the members' *logs* (the signed lists of their changes),
-//! and then *adopts* the cluster's caches, which means that it sets them up locally.
+//! The progress of a join after admission: the node fetches the members' logs, and then adopts the cluster's caches.
 
 use attic_store::CacheName;
 

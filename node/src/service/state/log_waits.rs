@@ -1,5 +1,4 @@
 //! Detects that writing this node's log, or fetching another member's, has stopped making progress. No I/O.
-//! A *log* is a member's signed list of changes (*records*), which is written and sent in numbered *segments*.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

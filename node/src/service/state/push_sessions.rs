@@ -1,8 +1,8 @@
 //! Push sessions, which protect a client's uploaded chunks until its paths are published.
 //!
-//! A session's *lease* protects the chunks (parts of NARs) that it queried or sent from garbage collection. Knowing a
-//! chunk's id must not give access to it. So for every chunk that it did not upload, the client must *prove* possession
-//! by a hash keyed with the session's random `challenge`. Non-admins must do so even to ask whether it is here.
+//! A session's lease protects the chunks that it queried or sent from garbage collection. Knowing a chunk's id must not
+//! give access to it. So for every chunk that it did not upload, the client must prove possession by a hash keyed with
+//! the session's random `challenge`. Non-admins must do so even to ask whether it is here.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -82,7 +82,7 @@ struct ChunkLists {
 /// Half an id suffices: finding a second chunk with the same half is as hard as breaking the hash.
 #[derive(Default)]
 struct ProvenChunks {
-    /// Uploaded chunks and the lengths of their frames (their compressed form).
+    /// Uploaded chunks and the lengths of their frames.
     frames: HashMap<[u8; 16], u32>,
     /// Chunks proven in a `missing` request, by which the client finds out what it has to upload.
     proven: HashSet<[u8; 16]>,
@@ -355,7 +355,6 @@ const IDS_PER_COMMITTED: usize = 4;
 /// Most chunk ids that all sessions hold, whether sent, proven or listed: a GB of memory at most.
 const IDS_MAX: usize = 1 << 24;
 
-/// Why a session cannot be opened or used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub(crate) enum SessionError {
     #[error("the push session does not exist or has ended")]

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use crate::caches::Cache;
 use crate::sys::clock::unix_now;
 
-/// The paths that arrived last, newest first: the cache's local id (`serial`), the path, and the Unix time of arrival.
+/// The paths that arrived last, newest first: the cache's `serial`, the path, and the Unix time of arrival.
 #[derive(Default)]
 pub(crate) struct RecentPushes(pub(crate) Mutex<VecDeque<(u32, StorePathHash, u64)>>);
 

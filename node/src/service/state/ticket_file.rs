@@ -1,4 +1,4 @@
-//! Reads the *ticket* (password for joining a cluster) in `mesh.ticket-file`, with which a node joins by itself.
+//! Reads the ticket in `mesh.ticket-file`, with which a node joins by itself.
 
 use std::path::Path;
 

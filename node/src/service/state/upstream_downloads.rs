@@ -15,7 +15,7 @@ use crate::sys::task::spawn;
 /// A bounded queue of these background downloads.
 pub(crate) struct UpstreamCopyQueue {
     resolver: Arc<PathResolver>,
-    /// Running and queued downloads, by the cache's local id (`serial`) and the path.
+    /// Running and queued downloads, by the cache's `serial` and the path.
     pending: Mutex<BTreeSet<(u32, StorePathHash)>>,
     permits: Semaphore,
 }

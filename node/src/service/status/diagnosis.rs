@@ -1,5 +1,4 @@
-//! Finds out for `doctor PATH` where a store path is, and why it is or is not served. A *holder* is a member that has
-//! announced that it stores the path. A member *offers* a path if it shares it straight from its machine's Nix store.
+//! Finds out for `doctor PATH` where a store path is, and why it is or is not served.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -126,8 +125,8 @@ pub(crate) async fn diagnose(
     Ok(diagnosis)
 }
 
-/// Finds out whether a path was removed on request, has expired, or is *quarantined* (removed as bad). A cache that is
-/// not shared with a cluster remembers only removals on request. Blocks on the disk.
+/// Finds out whether a path was removed on request, has expired, or is quarantined. A local cache remembers only
+/// removals on request. Blocks on the disk.
 fn removal_reason(
     services: &Services,
     cache: &Cache,
@@ -141,7 +140,7 @@ fn removal_reason(
 }
 
 /// Counts the paths in the closure of a diagnosed path that are only on this machine or on no server, if any. It asks
-/// the *servers*, the members that keep every path, whether they are still copying them or are full.
+/// the servers whether they are still copying them or are full.
 pub(crate) async fn find_unreplicated(
     services: &Arc<Services>,
     caller: &Caller,
@@ -169,8 +168,8 @@ pub(crate) async fn find_unreplicated(
     Some(findings.query_servers(SERVER_WAIT).await)
 }
 
-/// Whether the caller may learn nothing of members and their Nix stores. That applies to a *tenant*, somebody outside
-/// the team who has caches on this node, and to any token on a tenant's cache, unless it may create caches of any name.
+/// Whether the caller may learn nothing of members and their Nix stores. That applies to a tenant, and to any token on
+/// a tenant's cache, unless it may create caches of any name.
 pub(crate) fn is_outsider(caller: &Caller, cache: &Cache) -> bool {
     let is_limited = matches!(caller, Caller::Token(_)) && !caller.may_create_any_name();
     caller.is_tenant() || (is_limited && cache.settings.tenant)
@@ -256,8 +255,8 @@ fn describe_unreachable(cluster: &Cluster, node: NodeId) -> Option<String> {
     Some(format!("{} ({reason})", cluster.name_of(node)))
 }
 
-/// Looks the path up as Nix's request would. If a *public cache*, an external one like cache.nixos.org, has signed it,
-/// the node compares the speeds of two `sides`, that cache and the members. The result says which would win, and why.
+/// Looks the path up as Nix's request would. If a public cache like cache.nixos.org has signed it, the node compares
+/// the speeds of two `sides`, that cache and the members. The result says which would win, and why.
 async fn find_at_source(
     services: &Services,
     cache: &Arc<Cache>,

@@ -1,6 +1,4 @@
-//! Turns a node's status into the problems that `status` lists, each made by `Severity::of(title, detail, hint)`.
-//! A *keeper* is a member that may write the bucket, a *durable* path is in the bucket, and a *pack* is a file of
-//! chunks. A *ticket* is an invitation to join. A path should have `mesh.replicas` *copies*. This module does no I/O.
+//! Turns a node's status into the problems that `status` lists. This module does no I/O.
 
 use attic_store::clock_offset::ClockOffset;
 
@@ -193,7 +191,7 @@ fn check_announcing(cluster: &ClusterStatus) -> Option<Problem> {
     (cluster.paths_to_announce > 0).then(|| Notice.of(title, detail, "Leave the node running."))
 }
 
-/// Reports too few copies, due to lack of space, a stall or a backlog. A *server* is a member that keeps every path.
+/// Reports too few copies, due to lack of space, a stall or a backlog.
 fn check_copies(cluster: &ClusterStatus) -> Option<Problem> {
     let paths = cluster.paths_lacking_copies;
     let stalled = cluster.copies_stalled_seconds;
@@ -299,7 +297,7 @@ fn check_keeping_all(cluster: &ClusterStatus) -> Option<Problem> {
     (cluster.paths_not_kept > 0).then(|| Notice.of(title, detail, hint))
 }
 
-/// Reports kept paths whose *record*, their announcement to the cluster, is lost, and that this node may not announce.
+/// Reports kept paths whose record is lost, and that this node may not announce.
 fn check_unrecorded(cluster: &ClusterStatus) -> Option<Problem> {
     let title = "The cluster has lost the records of paths that this member keeps";
     let detail = format!("{} paths, which get no copies", cluster.unrecorded_paths);
@@ -307,7 +305,7 @@ fn check_unrecorded(cluster: &ClusterStatus) -> Option<Problem> {
     (cluster.unrecorded_paths > 0).then(|| Warning.of(title, detail, hint))
 }
 
-/// Reports a failing *handover*, in which a nearly full member passes its copies to others so that it can drop them.
+/// Reports that this member is nearly full and cannot hand its copies over.
 fn check_handover(cluster: &ClusterStatus) -> Option<Problem> {
     let title = "This member cannot make room, because the members that have room may only read";
     let hint = "On an administrator, run `sudo attic-node member set NODE --write CACHE` for one of them, or raise `store.size-cap` here.";

@@ -1,8 +1,4 @@
 //! Builds the responses that describe the node (`GET status`), its cluster (`GET cluster`) and its bucket.
-//!
-//! Each member has a *log*, the signed list of its changes, stored in *segments*. `cluster.view` reads the *directory*,
-//! the index of all logs. A *promise* is a member's record that it keeps a copy of a path. A *keeper* is a member that
-//! may write the bucket, and a *durable* path is in the bucket. An *issuer* is an administrator.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -55,8 +51,8 @@ pub(crate) async fn status_with_stalls(
     freshness: ProbeFreshness,
 ) -> NodeStatus {
     let metrics = &services.local.metrics;
-    // `own_builds` exist only on this machine. The *servers*, members that keep all paths, are asked why they lack
-    // them. The status must be quick, so it waits for only a fraction of the usual time.
+    // `own_builds` exist only on this machine. The servers are asked why they lack them. The status must be quick, so
+    // it waits for only a fraction of the usual time.
     let server_wait = match freshness {
         ProbeFreshness::Current | ProbeFreshness::Recent => SERVER_WAIT / 4,
         ProbeFreshness::CachedOnly => SERVER_WAIT / 10,
@@ -215,7 +211,8 @@ pub(crate) async fn cluster_view(services: &Arc<Services>) -> Result<ClusterView
     })
 }
 
-/// Whether this node is revoked, a member says so, or it has *forked*: a copy of its data has run as the same node.
+/// Whether this node is revoked, a member says so, or it has forked because a copy of its data has run as the same
+/// node.
 pub(crate) fn is_shut_out(cluster: &Cluster) -> bool {
     revocation_evidence(cluster).is_some() || is_forked(cluster)
 }

@@ -1,5 +1,5 @@
-//! Builds the admin API's peer list from the members' *logs* (signed lists of their changes, read through
-//! `cluster.view`) and the state of the network. A large cluster dials most members only *on demand*.
+//! Builds the admin API's peer list from the members' logs and the state of the network. A large cluster dials most
+//! members only on demand.
 
 use std::collections::BTreeMap;
 use std::time::Instant;

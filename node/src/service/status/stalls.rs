@@ -1,5 +1,5 @@
 //! Finds work that makes no progress, for `status` and the metrics: queued builds that are not pushed, settings that
-//! have vanished from nix.conf, and *logs* (members' signed lists of changes) that are not written or fetched.
+//! have vanished from nix.conf, and logs that are not written or fetched.
 
 use std::cell::LazyCell;
 use std::convert::Infallible;
@@ -30,7 +30,7 @@ use crate::sys::worker::Worker;
 /// The stalled work at one moment. `find` gathers it; `problems` and `update_metrics` report it.
 pub(crate) struct StalledWork {
     queue: Arc<QueueHealth>,
-    /// A build that is *held back*: it stays queued because it needs a private path, or one that was removed as bad.
+    /// The first build that is held back.
     held_back: Option<Problem>,
     /// Why a push to some cache would not reach the other members now.
     blocker: Option<PushBlocker>,
@@ -152,7 +152,7 @@ fn dropped_builds_problem(dropped: DroppedBuildCounts) -> Option<Problem> {
     ))
 }
 
-/// Reports *reserved* builds that were never pushed. `attic-node exec` reserves a build to push it itself, and the push
+/// Reports reserved builds that were never pushed. `attic-node exec` reserves a build to push it itself, and the push
 /// service then skips it. But any local user can reserve a build, and an `exec` may be killed before it pushes.
 fn reserved_builds_problem(builds: u64) -> Option<Problem> {
     if builds == 0 {
@@ -301,8 +301,8 @@ impl Worker for LogStallWatcher {
     }
 }
 
-/// Measures the outstanding log work: the bytes to append to this node's log, and the segments (batches of records) to
-/// fetch from each connected member. `Append` is keyed by the log's end, so each write resets its stall timer.
+/// Measures the outstanding log work: the bytes to append to this node's log, and the segments to fetch from each
+/// connected member. `Append` is keyed by the log's end, so each write resets its stall timer.
 fn log_waits(cluster: &Cluster) -> Vec<(PendingLogWork, u64)> {
     let unwritten = cluster.view.replica().backlog().queued_bytes;
     let mut waits = vec![(

@@ -116,7 +116,6 @@ fn storage_reason(
             by_signature()
         };
     }
-    // A promise is this node's record that it keeps a copy for the cluster.
     if cluster.parts.promises.is_promised(shared.id, row) {
         StorageReason::Copy
     } else {

@@ -1,4 +1,4 @@
-//! Tracks the *commits* of one push session, the requests that publish uploaded paths, so that a client can retry them.
+//! Tracks the commits of one push session, so that a client can retry them.
 //!
 //! A proxy may time out a slow commit while the node continues. The retry waits for the first
 //! commit and reuses its result, so chunks are not listed, nor NARs read, twice.

@@ -1,4 +1,4 @@
-//! Remembers from the *plans* of a push session, in which the client lists its paths, what publishing them later needs.
+//! Remembers from the plans of a push session what is needed to publish their paths later.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +10,7 @@ use crate::local_node::removals::QuarantineTimes;
 /// The sum of all plans of one session. A large closure is sent as several plans.
 #[derive(Default)]
 pub(crate) struct PublishingHints {
-    /// The quarantines (removals of bad paths) that the client was told of, and that its push may therefore lift.
+    /// The quarantines that the client was told of, and that its push may therefore lift.
     pub(crate) quarantines: QuarantineTimes,
     /// The paths that the client has not built, and sends only as dependencies. It is not recorded as their pusher.
     pub(crate) references: BTreeSet<StorePathHash>,
