@@ -118,7 +118,6 @@ pub struct ReplicaSetup<L> {
 
 /// An input to a replica.
 #[derive(Clone, Debug)]
-#[expect(missing_docs, reason = "most fields explain themselves")]
 pub enum ReplicaEvent {
     /// Records to publish, without a receipt.
     Local(Vec<Record>),

@@ -269,7 +269,6 @@ impl BucketHealth {
 
 /// A bucket operation failed. Messages never contain credentials.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
-#[expect(missing_docs, reason = "most fields explain themselves")]
 pub enum BucketError {
     /// There is no such object.
     #[error("no object {key}")]

@@ -275,7 +275,6 @@ pub struct TrustError {
 
 /// Why a text is not a narinfo.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[expect(missing_docs, reason = "most fields explain themselves")]
 pub enum NarInfoError {
     /// Longer than [`NarInfo::LEN_MAX`]; nothing was parsed.
     #[error("narinfo has {len} bytes, more than {max}", max = NarInfo::LEN_MAX)]

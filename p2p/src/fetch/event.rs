@@ -57,7 +57,6 @@ impl RequestId {
 
 /// An input to a download.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[expect(missing_docs, reason = "most fields explain themselves")]
 pub enum FetchEvent {
     /// A peer announced its sections, replacing its earlier announcement. A peer that is still fetching sends
     /// [`HeldSections::Partial`], even if empty. A bitmap of the wrong length disqualifies the peer.
@@ -123,7 +122,6 @@ pub enum FetchEvent {
 
 /// An output of a download.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[expect(missing_docs, reason = "most fields explain themselves")]
 pub enum FetchAction {
     /// Request chunks from a source.
     Request {

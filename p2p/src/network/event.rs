@@ -11,7 +11,6 @@ use crate::network::options::GossipTopic;
 
 /// An event from the network. At most [`super::EVENTS_MAX`] are queued. [`super::NetworkCounters`] counts drops.
 #[derive(Debug)]
-#[expect(missing_docs, reason = "most fields explain themselves")]
 pub enum NetworkEvent {
     /// The first connection to an admitted node opened. Never dropped.
     PeerUp {

@@ -38,7 +38,6 @@ pub struct DeltaOffer {
 
 /// An input to a provider.
 #[derive(Clone, Debug)]
-#[expect(missing_docs, reason = "most fields explain themselves")]
 pub enum ProviderEvent {
     /// A peer sent a message of the wire protocol. Responses are ignored, since they belong to this node's downloads.
     Frame { peer: NodeId, frame: Frame },
@@ -90,7 +89,6 @@ pub enum ProviderEvent {
 
 /// An output of a provider.
 #[derive(Clone, Debug)]
-#[expect(missing_docs, reason = "most fields explain themselves")]
 pub enum ProviderAction {
     /// Look up an object and check that the peer may read it. The caller must report a result.
     LookUp {

@@ -122,7 +122,6 @@ pub enum RequestErrorCode {
 
 /// One frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
-#[expect(missing_docs, reason = "most fields explain themselves")]
 pub enum Frame {
     /// The sender's version and window.
     Hello(StreamHello),
