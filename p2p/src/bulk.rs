@@ -75,7 +75,6 @@ impl BulkStream {
         }
     }
 
-    /// The remote node.
     pub fn node(&self) -> NodeId {
         self.node
     }
@@ -92,7 +91,6 @@ impl Debug for BulkStream {
     }
 }
 
-/// The sending half of a [`BulkStream`].
 pub struct BulkSender {
     writer: WriteHalf<Stream>,
     /// The length and the beginning of the frame that is being sent.
@@ -150,7 +148,6 @@ async fn write_all(writer: &mut WriteHalf<Stream>, mut bytes: &[u8]) -> Result<(
     Ok(())
 }
 
-/// The receiving half of a [`BulkStream`].
 pub struct BulkReceiver {
     reader: ReadHalf<Stream>,
     part: FramePart,
@@ -227,16 +224,12 @@ impl BulkReceiver {
     }
 }
 
-/// A bulk stream failure.
 #[derive(Debug, Error)]
 pub enum BulkError {
-    /// A frame longer than [`FRAME_LEN_MAX`].
     #[error("frame of {0} bytes is too long")]
     Length(usize),
-    /// The peer has stopped reading.
     #[error("the peer took no byte for {} s", WRITE_TIMEOUT.as_secs())]
     Stuck,
-    /// An earlier frame was only partly sent.
     #[error("a frame was left half sent")]
     PartialFrame,
     /// The peer or the connection is gone.
@@ -244,7 +237,6 @@ pub enum BulkError {
     Io(#[from] io::Error),
 }
 
-/// Why no bulk stream was opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum OpenStreamError {
     /// There is no direct connection to the peer, or it closed.
@@ -256,7 +248,6 @@ pub enum OpenStreamError {
     /// The peer did not answer, or does not speak this protocol.
     #[error("the peer does not accept bulk streams")]
     Unsupported,
-    /// The network is stopped or overloaded.
     #[error("the network is not available")]
     Unavailable,
 }

@@ -80,15 +80,12 @@ pub enum Collector {
     Idle(IdleStep),
     /// Write the next version of this keeper's condemnations.
     Write(WriteCondemnationsStep),
-    /// Read the journals for references to condemned packs.
     ReadJournals(ReadJournalsStep),
     /// List all condemnation keys: records that need condemned packs may have another reference.
     List(ListCondemnationsStep),
-    /// Read the condemnations.
     Read(ReadCondemnationsStep),
     /// Check that the packs of those other references exist.
     CheckPacks(CheckReplacementsStep),
-    /// Delete packs.
     Delete(DeletePacksStep),
 }
 
@@ -115,13 +112,11 @@ pub struct ReadJournalsStep {
     sets: Condemnations,
 }
 
-/// The next step is listing all condemnation keys.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct ListCondemnationsStep {
     review: PacksUnderReview,
 }
 
-/// The next step is reading condemnations.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct ReadCondemnationsStep {
     review: PacksUnderReview,
@@ -192,12 +187,10 @@ impl WriteCondemnationsStep {
         condemnations_key(keeper, self.version, random)
     }
 
-    /// The number of the version to write.
     pub fn version(&self) -> u64 {
         self.version
     }
 
-    /// The content to write.
     pub fn condemnations(&self) -> &Condemnations {
         &self.sets
     }
@@ -224,7 +217,6 @@ impl WriteCondemnationsStep {
 }
 
 impl ReadJournalsStep {
-    /// The packs to find references to.
     pub fn condemned(&self) -> &BTreeSet<PackId> {
         &self.sets.condemned
     }
@@ -331,7 +323,6 @@ impl ReadCondemnationsStep {
 }
 
 impl CheckReplacementsStep {
-    /// The packs to check for existence.
     pub fn packs(&self) -> &BTreeSet<PackId> {
         &self.packs
     }
@@ -350,7 +341,6 @@ impl DeletePacksStep {
         &self.left
     }
 
-    /// All doomed packs, deleted or not.
     pub fn doomed(&self) -> &BTreeSet<PackId> {
         &self.doomed
     }

@@ -26,7 +26,7 @@ pub use crate::copies::state::{
     RivalAvailability, StoredPath, SweepDepth,
 };
 
-mod cache_members; // The members that may keep a cache's paths, and their promises.
+mod cache_members;
 mod capacity; // How many bytes a member may promise.
 mod plan; // What happens to one path on one node.
 mod request; // What a member does when it is requested to keep a path.

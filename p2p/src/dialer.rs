@@ -90,12 +90,9 @@ pub(crate) enum AddressOrigin {
     Reported,
 }
 
-/// The node or address to dial.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DialTarget {
-    /// This node, at any of its addresses.
     Node(NodeId),
-    /// Any node at this address.
     Address(Multiaddr),
 }
 
@@ -109,10 +106,8 @@ impl DialTarget {
     }
 }
 
-/// A dial that the caller must make.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DialCommand {
-    /// The node or address to dial.
     pub target: DialTarget,
     /// Its addresses, without a trailing `/p2p`. Never empty.
     pub(crate) addresses: Vec<Multiaddr>,
@@ -339,7 +334,6 @@ impl Dialer {
         }
     }
 
-    /// Records that `target` was unreachable.
     pub fn on_dial_failed(&mut self, now: Instant, target: &DialTarget) {
         self.postpone(now, target, false);
     }

@@ -74,13 +74,13 @@ mod live; // Which records a checkpoint restates.
 mod path_parts;
 mod position;
 mod private_caches;
-mod promises; // Promises and heartbeats.
+mod promises;
 mod pushers;
-mod query; // Lookups of caches, paths, holders, pins and grants.
+mod query;
 mod rejection;
 mod removals; // Whether a path is still in its cache.
 mod repeats; // The records of ended CI jobs that an administrator must repeat.
-mod scans; // Queries that scan all paths of a cache.
+mod scans;
 mod signature_notes;
 mod sorted_set;
 mod statements;
@@ -158,7 +158,6 @@ pub struct Directory {
     unfolded: BTreeSet<NodeId>,
 }
 
-/// Decrypts records of private caches.
 pub trait RecordUnsealer: Send + Sync {
     /// Decrypts a record of `author` to its wire form. `None` without the key.
     fn unseal(&self, author: NodeId, sealed: &SealedRecord) -> Option<Vec<u8>>;
@@ -198,7 +197,6 @@ pub struct DirectoryStats {
 }
 
 impl Directory {
-    /// Creates an empty directory.
     pub fn new(genesis: ClusterGenesis, unseal: Arc<dyn RecordUnsealer>) -> Self {
         Self {
             cluster: genesis.cluster_id(),
@@ -271,7 +269,6 @@ impl Directory {
         Ok(is_complete)
     }
 
-    /// The cluster.
     pub fn cluster(&self) -> ClusterId {
         self.cluster
     }
@@ -281,7 +278,6 @@ impl Directory {
         self.author(node).map_or(0, |author| author.head.seq)
     }
 
-    /// The last folded segment of the log of `node`.
     pub fn tip(&self, node: NodeId) -> LogTip {
         let head = self.author(node).map(|author| author.head);
         head.unwrap_or_else(|| LogTip::before_first(node, &self.cluster))

@@ -22,15 +22,15 @@
 //! Times are durations since any fixed moment. All state is bounded by the number of chunks,
 //! [`SOURCES_MAX`] and the bytes that may be in flight.
 
-mod chunks; // Tracks which chunks are stored or requested.
-mod event; // Defines the inputs and outputs.
+mod chunks;
+mod event;
 mod flash_crowd; // Divides the sections among the nodes that fetch at once.
 mod intents; // Tracks which sections this node and its neighbours are fetching from afar.
 mod nearest; // Prefers near sources, and announces intents.
 mod rendezvous; // Stores this node's rank in the crowd.
-mod requests; // Tracks the requests in flight.
-mod schedule; // Chooses the next section and its source.
-mod sources; // Tracks which source has which sections.
+mod requests;
+mod schedule;
+mod sources;
 mod stalls; // Cancels stalled requests, and hedges late ones.
 mod starvation; // Gives up when no chunk can be expected.
 
@@ -73,12 +73,9 @@ pub const NO_SOURCE_AFTER: Duration = Duration::from_secs(5);
 /// A client's download fails if no chunk arrives for this long, however busy its sources are. Nix waits five minutes.
 pub const WAIT_MAX: Duration = Duration::from_secs(240);
 
-/// The parameters of a download.
 #[derive(Clone, Debug)]
 pub struct FetchOptions {
-    /// The id of this node, which is never used as a source.
     pub me: NodeId,
-    /// The hash of the NAR to download.
     pub nar: NarHash,
     /// How the NAR is divided into chunks and sections.
     pub layout: Arc<NarLayout>,
@@ -222,7 +219,6 @@ impl FetchScheduler {
         std::mem::take(&mut self.actions)
     }
 
-    /// The sections whose chunks are all stored.
     pub fn stored(&self) -> &SectionSet {
         &self.chunks.stored
     }

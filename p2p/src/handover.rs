@@ -36,7 +36,6 @@ impl PathHandover {
         }
     }
 
-    /// Returns whether this node promised to keep the path.
     pub fn is_promised(&self) -> bool {
         self.is_promised
     }

@@ -56,7 +56,6 @@ impl Identity {
         Ok(Self(keypair))
     }
 
-    /// The node's libp2p peer id.
     pub fn peer_id(&self) -> PeerId {
         self.0.public().to_peer_id()
     }
@@ -71,7 +70,6 @@ impl Identity {
         Self(Keypair::ed25519_from_bytes(seed).expect("every 32 bytes are a seed"))
     }
 
-    /// The node's id in records.
     pub fn node_id(&self) -> NodeId {
         NodeId::from_peer_id(&self.peer_id()).expect("the key is an ed25519 one")
     }
@@ -105,7 +103,6 @@ impl Debug for Identity {
     }
 }
 
-/// An error loading or saving an identity.
 #[derive(Debug, Error)]
 pub enum IdentityError {
     /// The file cannot be opened, read or written.

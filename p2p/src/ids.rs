@@ -18,7 +18,6 @@ use thiserror::Error;
 pub struct NodeId([u8; 32]);
 
 impl NodeId {
-    /// The node with this public key.
     pub const fn from_bytes(bytes: [u8; 32]) -> Self {
         Self(bytes)
     }
@@ -76,12 +75,10 @@ macro_rules! hex_id {
         pub struct $name([u8; $len]);
 
         impl $name {
-            /// The id with these bytes.
             pub const fn from_bytes(bytes: [u8; $len]) -> $name {
                 $name(bytes)
             }
 
-            /// Its bytes.
             pub const fn as_bytes(&self) -> &[u8; $len] {
                 &self.0
             }
@@ -153,7 +150,6 @@ impl BuildId {
 }
 
 impl ManifestId {
-    /// The id of a manifest with this encoding.
     pub fn of(encoded: &[u8]) -> Self {
         Self(*blake3::hash(encoded).as_bytes())
     }
@@ -162,7 +158,6 @@ impl ManifestId {
 /// A dot: permanently identifies a record by its position in its author's log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct RecordId {
-    /// The log's author.
     pub node: NodeId,
     /// Number of the segment, from 1.
     pub seq: u64,
@@ -170,7 +165,6 @@ pub struct RecordId {
     pub index: u16,
 }
 
-/// Text that is not an id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[error("not the id of a {0}")]
 pub struct ParseIdError(&'static str);

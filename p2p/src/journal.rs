@@ -36,12 +36,9 @@ pub const JOURNALS: &str = "log/";
 /// The key prefix of all condemnations.
 pub const CONDEMNATIONS: &str = "gc/";
 
-/// One object of a keeper's journal.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JournalEntry {
-    /// The cluster.
     pub cluster: ClusterId,
-    /// The journal's writer.
     pub keeper: NodeId,
     /// The packs that records need.
     pub references: Vec<PackReference>,
@@ -49,7 +46,6 @@ pub struct JournalEntry {
     pub segments: Vec<Vec<u8>>,
 }
 
-/// The packs that a path record needs.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct PackReference {
     /// The id of the record that publishes the path.
@@ -81,7 +77,6 @@ impl Condemnations {
         self.condemned.contains(pack) || self.doomed.contains(pack)
     }
 
-    /// All condemned and doomed packs.
     pub fn packs(&self) -> impl Iterator<Item = PackId> {
         self.condemned.iter().chain(&self.doomed).copied()
     }
@@ -92,7 +87,6 @@ impl Statement for Condemnations {
     const LEN_MAX: usize = 64 << 20;
 }
 
-/// The prefix of a keeper's journal.
 pub fn journal_prefix(keeper: &NodeId) -> String {
     format!("{JOURNALS}{keeper}/")
 }
@@ -140,7 +134,6 @@ fn parse_key(rest: &str) -> Option<(NodeId, u64)> {
 /// The highest version of one keeper's condemnations.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NewestPacksToDelete<'a> {
-    /// The version number.
     pub version: u64,
     /// Its keys. After a lost response there can be several, and their union counts.
     pub keys: Vec<&'a str>,
@@ -167,10 +160,8 @@ pub fn newest_condemnations<'a>(
     newest
 }
 
-/// Why a journal object is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum JournalError {
-    /// The object is unreadable.
     #[error("the object is damaged")]
     Damaged,
     /// The object's cluster is wrong, or its writer does not match its key.
@@ -194,7 +185,6 @@ impl Signed<JournalEntry> {
     }
 }
 
-/// The result of a [`LogRestorer`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RestoreStats {
     /// Logs with at least one restored segment.
@@ -216,7 +206,6 @@ pub struct LogRestorer {
 }
 
 impl LogRestorer {
-    /// Starts with no segments.
     pub fn new(cluster: ClusterId) -> Self {
         Self {
             cluster,

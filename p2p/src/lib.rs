@@ -62,7 +62,7 @@ pub mod bulk; // Carries long-lived streams of frames, for chunks.
 pub mod collector;
 pub mod control; // Carries small requests and their replies.
 pub mod copies;
-pub mod dialer; // Decides which peers to dial, and when.
+pub mod dialer;
 pub mod directory;
 pub mod fetch;
 #[cfg(any(test, feature = "testing"))]
@@ -72,11 +72,11 @@ pub mod identity;
 pub mod ids;
 pub mod journal;
 pub mod link; // Tracks whether a peer is responsive.
-pub mod link_speed; // Estimates how fast a peer is.
-pub mod log; // Defines the storage interface for the logs.
-pub mod member_list; // Describes the members to the dialer.
+pub mod link_speed;
+pub mod log;
+pub mod member_list;
 pub mod membership;
-mod multiaddr; // Inspects libp2p addresses.
+mod multiaddr;
 pub mod network;
 mod peer_state; // Counts a peer's open and late requests.
 pub mod peer_stats; // Rates and bans the sources of downloads.
@@ -84,14 +84,14 @@ pub mod placement; // Selects nodes by rendezvous hashing.
 pub mod private;
 pub mod progress; // Decides when a link has stalled.
 pub mod provider;
-mod raw_record; // Frames the records of a log.
+mod raw_record;
 pub mod reconcile;
 pub mod record;
-mod relay_search; // Finds a relay to a node that cannot be dialed.
+mod relay_search;
 pub mod replica;
-pub mod request_queue; // Limits the requests to one peer.
+pub mod request_queue;
 pub mod segment;
-pub mod signed; // Signs and verifies statements.
+pub mod signed;
 pub mod time;
 pub mod transport;
 pub mod wire;

@@ -31,7 +31,6 @@ pub const OUTAGE_MAX: Duration = Duration::from_secs(30);
 /// Whether a source can be used now, or is worth waiting for. Of several sources, the least value counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Reachability {
-    /// It responds.
     Reachable,
     /// It has been out of reach for less than [`OUTAGE_MAX`], and may well return.
     Awaited,
@@ -112,7 +111,6 @@ impl LinkTable {
         }
     }
 
-    /// Forgets the links to former members.
     pub(crate) fn retain_members(&self, is_member: impl Fn(&NodeId) -> bool) {
         let mut by_node = self.by_node.lock();
         by_node.retain(|node, state| is_member(node) || is_in_use(state));
@@ -365,7 +363,6 @@ impl PeerLink {
 }
 
 impl PendingReplyGuard {
-    /// Records that the peer has replied.
     pub fn mark_arrived(mut self) {
         self.has_arrived = true;
     }

@@ -16,11 +16,8 @@ pub const OUTRUN_FACTOR: u32 = 4;
 /// The size and timing of a part of a NAR that a peer has sent.
 #[derive(Clone, Copy, Debug)]
 pub struct TransferSample {
-    /// The bytes that were transferred.
     pub len: u64,
-    /// Whether it came as a delta.
     pub is_delta: bool,
-    /// When it was requested.
     pub requested_at: Instant,
 }
 
@@ -59,7 +56,6 @@ impl LinkSpeed {
         }
     }
 
-    /// Forgets what was measured on an earlier connection.
     pub(crate) fn forget_before(&mut self, connected_at: Instant) {
         if self.last_reply_at.is_some_and(|at| at < connected_at) {
             *self = Self::default();

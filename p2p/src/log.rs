@@ -103,15 +103,11 @@ pub trait LogStore {
     }
 }
 
-/// A log storage failure.
 #[derive(Debug, Error)]
 #[error("log of {node}, segment {seq}")]
 pub struct LogError {
-    /// The log's author.
     pub node: NodeId,
-    /// The segment number.
     pub seq: u64,
-    /// The underlying error.
     pub source: io::Error,
 }
 
@@ -122,11 +118,9 @@ impl LogError {
     }
 }
 
-/// A log in memory, for simulations and tests.
 #[derive(Clone, Debug, Default)]
 pub struct MemoryLog {
     segments: BTreeMap<(NodeId, u64), Bytes>,
-    /// Stored bytes per node.
     lens: BTreeMap<NodeId, u64>,
 }
 

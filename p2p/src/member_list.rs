@@ -11,7 +11,6 @@ use crate::record::RelayHubReason;
 /// The current members, this node included.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MemberList {
-    /// By node.
     pub members: BTreeMap<NodeId, ListedMember>,
     /// Whether this node has synced the cluster's logs with a peer. Until then, any other node may be a member too.
     pub is_complete: bool,
@@ -26,7 +25,6 @@ pub struct ListedMember {
     pub is_temporary: bool,
     /// The addresses that the member has published.
     pub addresses: Vec<Multiaddr>,
-    /// Why it counts as a hub, if it does.
     pub hub: Option<RelayHubReason>,
     /// Whether it is a keeper. Every administrator is.
     pub is_keeper: bool,
@@ -81,7 +79,6 @@ impl MemberList {
         member.map_or(&[], |member| &member.addresses)
     }
 
-    /// Whether `node` is known to be no member.
     pub fn is_stranger(&self, node: &NodeId) -> bool {
         self.is_complete && !self.members.contains_key(node)
     }

@@ -34,12 +34,12 @@
 
 use serde::{Deserialize, Serialize};
 
-pub mod address; // Validates the addresses in tickets.
+pub mod address;
 pub mod backup;
 mod bounded; // Limits the length of untrusted lists.
 pub mod certificate;
-pub mod clone_detection; // Notices two machines with one key.
-pub mod ended_jobs; // Lists the CI jobs whose logs may be dropped.
+pub mod clone_detection;
+pub mod ended_jobs;
 #[cfg(test)]
 pub(crate) mod fixture;
 pub mod gate;
@@ -48,7 +48,7 @@ pub mod hello;
 pub mod invite;
 pub mod legacy_nodes; // Decides whether older programs are still admitted.
 pub mod newcomer; // Is the gate of a node that is still joining.
-pub(crate) mod refusal; // Lists the reasons for refusing a node.
+pub(crate) mod refusal;
 pub mod revocation;
 pub mod rights;
 pub mod scopes;

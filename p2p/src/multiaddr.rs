@@ -37,7 +37,6 @@ pub(crate) fn without_peer_id(address: Multiaddr) -> Multiaddr {
     split(&address).map_or(address, |(_, bare)| bare)
 }
 
-/// Whether an address leads through a relay.
 pub fn is_circuit(address: &Multiaddr) -> bool {
     address.iter().any(|part| part == Protocol::P2pCircuit)
 }
@@ -85,7 +84,6 @@ pub fn is_node_address(address: &Multiaddr) -> bool {
     is_dialable(&host_address)
 }
 
-/// The address of a circuit through the relay at `address`.
 pub(crate) fn through(relay: NodeId, address: &Multiaddr) -> Multiaddr {
     join(Some(relay), address).with(Protocol::P2pCircuit)
 }

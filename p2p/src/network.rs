@@ -34,15 +34,15 @@ pub use crate::network::event::{ConnectionDirection, GossipToken, NetworkEvent, 
 pub use crate::network::options::{GOSSIP_LEN_MAX, GossipTopic, NetworkOptions, TOPICS_MAX};
 pub use crate::network::status::{NetworkCounters, NetworkStatus, PeerBan, PeerInfo};
 pub use crate::replica::GossipDecision;
-mod behaviour; // Configures the libp2p protocols.
-pub(crate) mod command; // Defines the messages from a handle to the task.
+mod behaviour;
+pub(crate) mod command;
 pub(crate) mod error;
 pub(crate) mod event;
-pub(crate) mod mdns; // Finds nodes on the local network.
+pub(crate) mod mdns;
 pub(crate) mod options;
 pub(crate) mod status;
 mod supervisor; // Builds the task, and restarts it after a panic.
-mod swarm; // Is the task's event loop.
+mod swarm;
 
 pub use crate::multiaddr::{ADDRESS_LEN_MAX, is_circuit, is_named, is_node_address, is_public};
 
@@ -172,7 +172,6 @@ impl NetworkHandle {
         self.links.link_to(node)
     }
 
-    /// The links to all nodes.
     pub fn links(&self) -> &LinkTable {
         &self.links
     }

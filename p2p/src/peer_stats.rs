@@ -29,7 +29,6 @@ const BANNED_FOR_MAX: Duration = Duration::from_secs(6 * 3600);
 /// A past ban counts as a *strike*, which expires after this long without another.
 const STRIKE_DECAY: Duration = Duration::from_secs(3600);
 
-/// Statistics for up to [`PEERS_MAX`] peers.
 #[derive(Debug, Default)]
 pub struct PeerTable {
     peers: BTreeMap<NodeId, PeerStats>,
@@ -53,7 +52,6 @@ pub enum DownloadUrgency {
     Copy,
 }
 
-/// A snapshot of a peer, for source selection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PeerSnapshot {
     /// Bytes in flight, over all downloads.
@@ -103,12 +101,10 @@ struct PeerStats {
 }
 
 impl PeerTable {
-    /// Creates an empty table.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Records that `bytes` were requested from the peer.
     pub fn record_request(&mut self, now: Duration, node: NodeId, bytes: u64) {
         let peer = self.touch(node);
         if peer.outstanding == 0 {
@@ -118,7 +114,6 @@ impl PeerTable {
         peer.outstanding += bytes;
     }
 
-    /// Records that requested `bytes` have arrived.
     pub fn record_arrival(&mut self, now: Duration, node: NodeId, bytes: u64) {
         let peer = self.touch(node);
         peer.outstanding = peer.outstanding.saturating_sub(bytes);

@@ -33,7 +33,6 @@ pub struct LinkProgress {
 }
 
 impl LinkProgress {
-    /// Records that bytes of a reply have arrived.
     pub fn record_reply_bytes(&mut self, now: Duration, bytes: u64) {
         self.last_progress_at = now;
         self.bytes_since_quota += bytes;

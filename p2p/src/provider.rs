@@ -12,7 +12,7 @@
 //!
 //! Times are durations since any fixed moment.
 
-mod event; // Defines the inputs and outputs.
+mod event;
 mod requester; // Queues one peer's responses, and applies its flow control.
 mod watches; // Tells subscribed peers which sections this node has.
 
@@ -131,7 +131,6 @@ struct PendingRead {
 }
 
 impl ProviderScheduler {
-    /// Creates an idle provider.
     pub fn new() -> Self {
         Self::default()
     }
@@ -162,7 +161,6 @@ impl ProviderScheduler {
         std::mem::take(&mut self.actions)
     }
 
-    /// Current load and totals.
     pub fn stats(&self) -> ProviderStats {
         ProviderStats {
             slots: self.used_slots(),

@@ -3,10 +3,8 @@
 
 use thiserror::Error;
 
-/// An undecoded record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RawRecord<'a> {
-    /// The record's kind.
     pub kind: u8,
     /// At most [`RECORD_LEN_MAX`] bytes.
     pub body: &'a [u8],
@@ -22,7 +20,6 @@ impl<'a> RawRecord<'a> {
         Ok((RawRecord { kind, body }, rest))
     }
 
-    /// Its wire form.
     pub fn encode(&self) -> Vec<u8> {
         let head = postcard::to_stdvec(&(self.kind, self.body.len())).expect("plain data");
         [&head, self.body].concat()
@@ -32,10 +29,8 @@ impl<'a> RawRecord<'a> {
 /// Why a record cannot be encoded or decoded.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum RecordError {
-    /// Longer than a record may be.
     #[error("record is longer than {RECORD_LEN_MAX} bytes")]
     Length,
-    /// The encoding is invalid.
     #[error("record is malformed")]
     Malformed,
 }

@@ -36,7 +36,6 @@ pub const GROUPS: usize = 64;
 /// Most ranges of segments in one request.
 pub const RANGES_MAX: usize = 1024;
 
-/// A request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SyncRequest {
     /// Compares summaries.
@@ -73,7 +72,6 @@ pub const SHARDS_PER_REQUEST: u8 = 8;
 /// Segments of one log, both ends included.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SegmentRange {
-    /// The log's author.
     pub node: NodeId,
     /// The first segment requested. If the responder has compacted it away, the response starts at the next it has.
     pub from: u64,
@@ -91,7 +89,6 @@ impl SegmentRange {
     }
 }
 
-/// A response.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SyncResponse {
     /// To [`SyncRequest::Hello`].
@@ -106,7 +103,6 @@ pub enum SyncResponse {
     },
     /// To [`SyncRequest::Tips`].
     Tips {
-        /// The tips of the logs in the requested groups.
         tips: Vec<AbbreviatedTip>,
         /// The groups that did not fit, and must be requested again.
         left: u64,
@@ -120,7 +116,6 @@ pub enum SyncResponse {
 /// An abbreviated log tip.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AbbreviatedTip {
-    /// The log's author.
     pub node: NodeId,
     /// Number of its last segment.
     pub seq: u64,
@@ -142,9 +137,7 @@ impl From<&LogTip> for AbbreviatedTip {
 /// Hashes of the tips of all logs, by group and in total.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TipHashes {
-    /// The hash over all groups.
     pub all: u64,
-    /// The hash of each group.
     pub groups: [u64; GROUPS],
 }
 
@@ -211,13 +204,11 @@ fn first_u64(hasher: &blake3::Hasher) -> u64 {
 }
 
 impl SyncRequest {
-    /// The wire form.
     pub fn encode(&self) -> Bytes {
         let out = postcard::to_extend(self, vec![VERSION]).expect("plain data");
         out.into()
     }
 
-    /// Reads a request.
     pub fn decode(bytes: &[u8]) -> Result<Self, SyncMessageError> {
         let (request, _) = postcard::take_from_bytes(payload(bytes, REQUEST_LEN_MAX)?)?;
         match &request {
@@ -242,7 +233,6 @@ enum ResponseHead {
 }
 
 impl SyncResponse {
-    /// The wire form.
     pub fn encode(&self) -> Bytes {
         let len = |segment: &Bytes| segment.len() as u16;
         let head = match self {
@@ -312,16 +302,13 @@ fn payload(bytes: &[u8], len_max: usize) -> Result<&[u8], SyncMessageError> {
     }
 }
 
-/// Why a message cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum SyncMessageError {
     /// Empty, or longer than its bound.
     #[error("message length out of bounds")]
     Length,
-    /// The version is unsupported.
     #[error("unsupported message version {0}")]
     Version(u8),
-    /// The encoding is invalid.
     #[error("message is malformed")]
     Malformed,
 }

@@ -47,7 +47,6 @@ pub enum Record {
     Member(Signed<Certificate>),
     /// Revokes a member, an invitation or a cache.
     Revoke(Signed<Revocation>),
-    /// A cache's configuration.
     Cache(Signed<CacheConfig>),
     /// Gives a node the key with which it reads, or signs for, a cache.
     Grant(Signed<KeyGrant>),
@@ -59,13 +58,10 @@ pub enum Record {
     Release(Vec<NarTag>),
     /// Paths that clients have read, which postpones their expiry.
     Touch(TouchRecord),
-    /// Pins a path.
     Pin(Pin),
-    /// Pins that are withdrawn.
     Unpin(Vec<RecordId>),
     /// Paths that are removed: exactly these records, which the author has seen.
     Remove(PathRemovalRecord),
-    /// An encrypted record of a private cache.
     Sealed(SealedRecord),
     /// Proof that a node forked its log, which excludes it from the cluster.
     Fork(ForkProof),
@@ -76,11 +72,9 @@ pub enum Record {
     /// A keeper verified that the bucket has the data of these records, which are paths or backups of cache keys. They
     /// thus survive the loss of all nodes.
     Durable(Vec<RecordId>),
-    /// Revoked client tokens.
     RevokedTokens(Vec<RevokedToken>),
     /// A part of a path record that is too long for one record, see [`PathRecord::into_records`].
     PathPart(PathPart),
-    /// The rights of a member.
     Rights(Signed<MemberRights>),
     /// Keeps paths that were removed on request from coming back. Unlike `Remove`, it names paths, and it outlasts it.
     Tombstones(TombstoneRecord),
@@ -100,9 +94,7 @@ pub enum Record {
     Forget(Signed<EndedJobs>),
     /// A record of a newer release, kept as it is.
     Unknown {
-        /// Its kind.
         kind: u8,
-        /// Its body.
         body: Box<[u8]>,
     },
 }
@@ -112,18 +104,15 @@ pub enum Record {
 pub struct NarTag([u8; 8]);
 
 impl NarTag {
-    /// The tag of the NAR with this hash.
     pub fn of(hash: &NarHash) -> Self {
         let prefix = hash.as_bytes().first_chunk().expect("8 of 32 bytes");
         Self(*prefix)
     }
 
-    /// The tag with these bytes.
     pub const fn from_bytes(bytes: [u8; 8]) -> Self {
         Self(bytes)
     }
 
-    /// Its bytes.
     pub const fn as_bytes(&self) -> &[u8; 8] {
         &self.0
     }
@@ -134,7 +123,6 @@ impl NarTag {
 pub struct VersionTag(pub(crate) NarTag);
 
 impl VersionTag {
-    /// The tag of the path with this hash part and NAR.
     pub fn new(hash: &StorePathHash, nar: NarTag) -> Self {
         let mut bytes = nar.0;
         for (at, byte) in hash.as_bytes().iter().enumerate() {
@@ -148,18 +136,14 @@ impl VersionTag {
 /// Paths of a cache that a member promises to keep, or no longer does.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PromiseRecord {
-    /// The cache.
     pub cache: CacheId,
-    /// The path versions.
     pub versions: Vec<VersionTag>,
 }
 
 /// A build log or a realisation of a path. The record has the hash of its bytes, so any member may serve them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Attachment {
-    /// The cache.
     pub cache: CacheId,
-    /// The path.
     pub path: StorePathHash,
     /// Its URL below the cache, such as `log/….drv`.
     pub key: String,
@@ -179,13 +163,10 @@ impl Attachment {
 /// Paths of a cache that were removed on request. They stay removed: no push from up to `at` may be published again.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TombstoneRecord {
-    /// The cache.
     pub cache: CacheId,
-    /// The reason.
     pub reason: RemovalReason,
     /// The time of the removal, or of the latest push known to its author if that is later.
     pub at: UnixTime,
-    /// The paths.
     pub paths: Vec<StorePathHash>,
     /// The path versions that a quarantine covers, as far as its author knew them. On the wire they follow the other
     /// fields, so older programs ignore them.
@@ -209,7 +190,6 @@ impl TombstoneRecord {
         Some(tombstones)
     }
 
-    /// Keeps the paths for which `keep` returns true, with their versions.
     pub(crate) fn retain(&mut self, keep: impl FnMut(&StorePathHash) -> bool) {
         self.paths.retain(keep);
         let kept: BTreeSet<&StorePathHash> = self.paths.iter().collect();
@@ -220,7 +200,6 @@ impl TombstoneRecord {
 /// Paths of a cache that were read in one hour.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TouchRecord {
-    /// The cache.
     pub cache: CacheId,
     /// Hours since 1970.
     pub hour: u32,
@@ -235,7 +214,6 @@ pub struct TouchRecord {
 pub struct PathTag([u8; 8]);
 
 impl PathTag {
-    /// The tag of the path with this hash part.
     pub fn of(hash: &StorePathHash) -> Self {
         let prefix = hash.as_bytes().first_chunk().expect("8 of 20 bytes");
         Self(*prefix)
@@ -256,7 +234,6 @@ pub struct PathPart {
 pub struct RevokedToken {
     /// Identifies the token or subject without revealing it.
     pub mark: [u8; 16],
-    /// The time of revocation.
     pub at: UnixTime,
 }
 
@@ -270,9 +247,7 @@ pub struct DepartureRecord {
 /// A name for a path, which protects it from expiry and eviction.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pin {
-    /// The cache.
     pub cache: CacheId,
-    /// The pin's name.
     pub name: String,
     /// The path to keep, with its closure.
     pub path: StorePath,
@@ -289,16 +264,12 @@ fn false_if_absent<'de, D: Deserializer<'de>>(deserializer: D) -> Result<bool, D
     Ok(bool::deserialize(deserializer).unwrap_or_default())
 }
 
-/// Removed paths.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PathRemovalRecord {
-    /// The records that are removed.
     pub dots: Vec<RecordId>,
-    /// The reason.
     pub reason: RemovalReason,
 }
 
-/// Why paths were removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum RemovalReason {
     /// Past the retention period, as far as the author knew. A node that knows of a later use republishes the path.
@@ -314,7 +285,6 @@ pub enum RemovalReason {
 pub struct SealedRecord {
     /// The cache whose key opens it.
     pub cache: CacheId,
-    /// The key's epoch.
     pub epoch: u32,
     /// Differs for every record under one key.
     pub nonce: [u8; 24],
@@ -325,7 +295,6 @@ pub struct SealedRecord {
 /// A position in one node's log, given as the last segment that is included.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct LogPosition {
-    /// The log's author.
     pub node: NodeId,
     /// Number of its last segment.
     pub seq: u64,

@@ -99,7 +99,6 @@ impl RelaySearches {
         routes
     }
 
-    /// When the next search begins.
     pub(crate) fn next_wake(&self, now: Instant) -> Option<Instant> {
         let starts = self.0.values().map(|search| search.begins_at);
         starts.filter(|at| *at > now).min()

@@ -44,18 +44,18 @@ use crate::time::UnixMillis;
 pub use crate::replica::peers::{PeerLag, SyncProgress};
 pub use crate::replica::repair_state::RepairStats;
 
-mod checkpoint; // Decides when to compact this node's log.
-mod checkpoint_parts; // Divides a checkpoint into segments.
+mod checkpoint;
+mod checkpoint_parts;
 mod lag; // Estimates how far this node and each peer are apart.
 mod pace; // Sizes requests by a peer's speed.
 mod peers; // Schedules the sessions.
-mod pull; // Fetches missing segments.
-mod record_queue; // Batches the records that wait to be written.
-mod repair; // Finds and replaces damaged segments.
+mod pull;
+mod record_queue;
+mod repair;
 mod repair_state;
 mod sync; // Compares tips with a peer, and serves its requests.
 mod waiting; // Buffers segments that came too early.
-mod write; // Signs and stores this node's segments.
+mod write;
 
 /// Owns the logs, the directory folded from them, and the records and segments that wait to be added.
 ///
@@ -98,15 +98,12 @@ pub struct Replica<L> {
     actions: Vec<ReplicaAction>,
 }
 
-/// The parameters of a replica.
 pub struct ReplicaSetup<L> {
     /// Signs this node's log.
     pub identity: Identity,
-    /// The cluster.
     pub genesis: ClusterGenesis,
     /// This node's certificate, the first record of its log.
     pub certificate: Signed<Certificate>,
-    /// Decrypts the records of private caches.
     pub unseal: Arc<dyn RecordUnsealer>,
     /// The storage for the segments of all members' logs.
     pub log: L,
@@ -116,7 +113,6 @@ pub struct ReplicaSetup<L> {
     pub seed: u64,
 }
 
-/// An input to a replica.
 #[derive(Clone, Debug)]
 pub enum ReplicaEvent {
     /// Records to publish, without a receipt.
@@ -125,13 +121,11 @@ pub enum ReplicaEvent {
     Commit {
         /// Chosen by the caller.
         id: u64,
-        /// The records.
         records: Vec<Record>,
     },
     /// A segment came by gossip.
     Gossip {
         from: NodeId,
-        /// The message.
         bytes: Bytes,
     },
     /// A peer's request. The replica replies with a [`ReplicaAction::Respond`] with this id.
@@ -139,7 +133,6 @@ pub enum ReplicaEvent {
         from: NodeId,
         /// Chosen by the caller.
         id: u64,
-        /// The message.
         bytes: Bytes,
     },
     /// A peer has replied to a [`ReplicaAction::Request`].
@@ -151,9 +144,7 @@ pub enum ReplicaEvent {
     },
     /// Segments read from the cluster's bucket. Invalid ones are not blamed on any peer.
     FromBucket(Vec<Bytes>),
-    /// A member is connected.
     PeerUp(NodeId),
-    /// A member disconnected.
     PeerDown(NodeId),
     /// Gossip to this peer was dropped.
     GossipDropped(NodeId),
@@ -161,7 +152,6 @@ pub enum ReplicaEvent {
     Tick,
 }
 
-/// An output of a replica.
 #[derive(Debug)]
 pub enum ReplicaAction {
     /// Gossip this message.
@@ -171,7 +161,6 @@ pub enum ReplicaAction {
     /// Send this request. The replica has no deadline for it: a [`ReplicaEvent::Response`] or a
     /// [`ReplicaEvent::PeerDown`] must follow.
     Request {
-        /// The peer.
         to: NodeId,
         /// Identifies the response.
         id: u64,
@@ -180,7 +169,6 @@ pub enum ReplicaAction {
     },
     /// Reply to a peer's request.
     Respond {
-        /// The request's id.
         id: u64,
         /// At most [`crate::reconcile::RESPONSE_LEN_MAX`]; empty if the request was malformed.
         bytes: Bytes,
@@ -189,7 +177,6 @@ pub enum ReplicaAction {
     Changed(Vec<DirectoryChange>),
     /// A peer violated the protocol.
     Misbehaved {
-        /// The peer.
         node: NodeId,
         /// A human-readable reason.
         why: String,
@@ -209,18 +196,14 @@ pub enum ReplicaAction {
     Wake(UnixMillis),
 }
 
-/// The result of validating a gossip message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum GossipDecision {
-    /// Forward the message.
     Accept,
-    /// Drop the message.
     Ignore,
     /// Drop the message and penalise the sender.
     Reject,
 }
 
-/// The pending work of a replica.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ReplicaBacklog {
     /// Bytes of records that are not written yet.
@@ -236,11 +219,9 @@ impl ReplicaBacklog {
     pub const QUEUED_BYTES_MAX: usize = record_queue::WAITING_BYTES_MAX;
     /// Most bytes of segments that wait for others; when they are reached, all are dropped.
     pub const WAITING_BYTES_MAX: usize = waiting::BYTES_MAX;
-    /// Maximum concurrent sync sessions.
     pub const SESSIONS_MAX: usize = peers::SESSIONS_MAX;
 }
 
-/// Whether this node may write its log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum WritePhase {
     /// Not yet: peers may have later segments of the log.
@@ -381,12 +362,10 @@ impl<L: LogStore> Replica<L> {
         self.phase == WritePhase::Retired
     }
 
-    /// Whether a segment of `node` was refused because its log is too long.
     pub fn is_too_long(&self, node: NodeId) -> bool {
         self.too_long.contains_key(&node)
     }
 
-    /// How many logs are too long.
     pub fn too_long_count(&self) -> usize {
         self.too_long.len()
     }

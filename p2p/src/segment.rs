@@ -33,7 +33,6 @@ impl SegmentId {
         Self(*blake3::hash(cluster.as_bytes()).as_bytes())
     }
 
-    /// Its bytes.
     pub const fn as_bytes(&self) -> &[u8; 32] {
         &self.0
     }
@@ -46,14 +45,10 @@ impl SegmentId {
     }
 }
 
-/// A segment's signed header.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SegmentHead {
-    /// The format version.
     pub version: u8,
-    /// The cluster.
     pub cluster: ClusterId,
-    /// The author.
     pub node: NodeId,
     /// Number of the segment, from 1, without gaps.
     pub seq: u64,
@@ -61,7 +56,6 @@ pub struct SegmentHead {
     pub prev: SegmentId,
     /// Hybrid logical clock: the author's time in Unix milliseconds, adjusted so that it never decreases within a log.
     pub hlc: u64,
-    /// Append or checkpoint.
     pub kind: SegmentKind,
     /// BLAKE3 of the body.
     pub body: [u8; 32],
@@ -70,14 +64,12 @@ pub struct SegmentHead {
 /// How a segment's records are applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SegmentKind {
-    /// New records.
     Append,
     /// One part of a restatement of the log's live records. Once all parts are present, they
     /// replace the log before the first part.
     Checkpoint {
         /// Position of this part, from 0. Parts follow each other without other segments between.
         part: u32,
-        /// The number of parts.
         parts: u32,
     },
 }
@@ -109,16 +101,13 @@ pub struct SegmentEntry<'a> {
     pub seq: u64,
     /// Position in the segment.
     pub index: u16,
-    /// The record.
     pub record: RawRecord<'a>,
 }
 
 /// A segment's position in its author's log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SegmentPosition {
-    /// The cluster.
     pub cluster: ClusterId,
-    /// Number of the segment.
     pub seq: u64,
     /// The segment before it.
     pub prev: SegmentId,
@@ -212,17 +201,14 @@ impl Segment {
         outcome.map(drop).map_err(|_| SegmentError::Signature)
     }
 
-    /// The header.
     pub fn head(&self) -> &SegmentHead {
         self.head.value()
     }
 
-    /// The segment's id.
     pub fn id(&self) -> SegmentId {
         self.id
     }
 
-    /// Its encoding.
     pub fn bytes(&self) -> &Bytes {
         &self.bytes
     }
@@ -329,28 +315,22 @@ impl SegmentEntry<'_> {
     }
 }
 
-/// Why a segment is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum SegmentError {
     /// Too short or longer than [`SEGMENT_LEN_MAX`].
     #[error("length out of bounds")]
     Length,
-    /// The head cannot be read.
     #[error("head: {0}")]
     Head(SignedError),
-    /// The version is unsupported.
     #[error("version {0}")]
     Version(u8),
-    /// The sequence number is out of range.
     #[error("number {0} is out of bounds")]
     Seq(u64),
     /// The checkpoint's part number or count is invalid.
     #[error("impossible part of a checkpoint")]
     Part,
-    /// The body is not the one that the head names.
     #[error("body is not the one that was signed")]
     Body,
-    /// A record in the body is malformed.
     #[error("record: {0}")]
     Record(RecordError),
     /// Not signed by the author it names.

@@ -12,7 +12,6 @@ use thiserror::Error;
 
 use crate::ids::NodeId;
 
-/// Something that can be signed.
 pub trait Statement: Serialize + DeserializeOwned {
     /// The signature domain, unique to this kind and version.
     const DOMAIN: &'static str;
@@ -39,7 +38,6 @@ pub struct Signed<T> {
 }
 
 impl<T: Statement> Signed<T> {
-    /// Signs `value`.
     pub fn new(value: T, signer: &impl StatementSigner) -> Signed<T> {
         let body = postcard::to_stdvec(&value).expect("statements are plain data");
         let signature = signer.sign(&signed_bytes::<T>(&body));
@@ -112,7 +110,6 @@ fn signed_bytes<T: Statement>(body: &[u8]) -> Vec<u8> {
     [&[len], domain, body].concat()
 }
 
-/// Why a signed statement is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum SignedError {
     /// Shorter than a signature, or longer than its kind may be.
@@ -121,7 +118,6 @@ pub enum SignedError {
     /// Not the encoding of this kind of statement.
     #[error("malformed")]
     Malformed,
-    /// Not signed by that key.
     #[error("bad signature")]
     Signature,
 }

@@ -32,15 +32,12 @@ pub struct ClaimReport {
 /// A member's statement that it is building a derivation, in a [`ClaimReport`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BuildClaim {
-    /// The build.
     pub build: BuildId,
-    /// The build's progress.
     pub stage: ClaimStage,
     /// How long it has run, in milliseconds. Clocks are never compared.
     pub millis: u64,
 }
 
-/// How far a claimed build is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ClaimStage {
     /// The member has proposed to build, and is waiting for objections.
@@ -54,7 +51,6 @@ pub enum ClaimStage {
 /// Another member that is running a build, or has finished it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PeerBuildInfo {
-    /// The member.
     pub node: NodeId,
     /// The cache that has the outputs, or will.
     pub cache: CacheId,
@@ -101,7 +97,6 @@ struct MemberClaims {
 }
 
 impl ClaimTable {
-    /// Creates an empty table for the node `me`.
     pub fn new(me: NodeId, now: UnixMillis) -> Self {
         Self {
             me,

@@ -33,9 +33,7 @@ pub(crate) struct OpenStreamRequest {
 
 #[derive(Debug)]
 pub(crate) enum BulkEvent {
-    /// A peer opened a stream.
     Opened(BulkStream),
-    /// A peer exceeded its stream limit, and the stream was reset.
     LimitExceeded(NodeId),
 }
 

@@ -24,18 +24,15 @@ pub struct CollectionPlan {
     pub packs: Vec<(ListedPack, PackState)>,
     /// Live records without an intact reference, ascending. They are not uploaded yet or, if durable, have lost data.
     pub broken: Vec<RecordId>,
-    /// Reasons to collect nothing.
     pub abort_reasons: Vec<StopReason>,
     /// The number and size of all packs, and of those to delete.
     pub totals: PlanTotals,
 }
 
-/// The input of a plan.
 #[derive(Clone, Copy, Debug)]
 pub struct PlanInput<'a> {
     /// The packs of the bucket, by a listing that began after the journals were read.
     pub listed: &'a [ListedPack],
-    /// The references from all journals.
     pub references: &'a PackReferenceIndex,
     /// Keys of objects among the journals that could not be read as entries.
     pub damaged: &'a [String],
@@ -48,11 +45,9 @@ pub struct PlanInput<'a> {
     pub allowed: &'a [PackId],
     /// The time by the S3 server's clock, and by this machine's.
     pub now: ClockReadings,
-    /// Safety limits.
     pub limits: SafetyLimits,
 }
 
-/// The current time on two clocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClockReadings {
     /// The server's clock, which dates objects.
@@ -61,18 +56,14 @@ pub struct ClockReadings {
     pub own: UnixTime,
 }
 
-/// A pack, as a listing shows it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ListedPack {
-    /// The pack's id.
     pub pack: PackId,
-    /// Bytes of the object.
     pub len: u64,
     /// When it was written, by the server's clock.
     pub modified: UnixTime,
 }
 
-/// Safety limits and delays.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SafetyLimits {
     /// Maximum percentage of packs deleted at once; 100 if the operator overrides it.
@@ -94,10 +85,8 @@ impl Default for SafetyLimits {
     }
 }
 
-/// The decision for a pack.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PackState {
-    /// Keep.
     Kept(KeepReason),
     /// Delete: every record that needed the pack is dead.
     Dead,
@@ -108,13 +97,11 @@ pub enum PackState {
 }
 
 impl PackState {
-    /// Whether the pack should be deleted.
     pub fn is_garbage(self) -> bool {
         matches!(self, Self::Dead | Self::Replaced | Self::Unreferenced)
     }
 }
 
-/// Why a pack stays.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeepReason {
     /// Live records need the pack.
@@ -137,21 +124,17 @@ pub enum KeepReason {
 pub enum RepackReason {
     /// Less than half of the pack is needed.
     Sparse,
-    /// The pack is small.
     Small,
 }
 
-/// Why nothing is collected.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum StopReason {
-    /// Implausibly many packs would be deleted.
     #[error("{garbage} of {packs} packs would be deleted, more than {max_percent} %")]
     TooMany {
         /// Packs that would be deleted without the operator's approval.
         garbage: usize,
         /// Packs of the bucket.
         packs: usize,
-        /// The limit, in percent.
         max_percent: u8,
     },
     /// A journal object is unreadable, so its references are unknown.
@@ -174,16 +157,11 @@ pub enum StopReason {
     },
 }
 
-/// Sums over all packs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PlanTotals {
-    /// Packs of the bucket.
     pub packs: usize,
-    /// Their bytes.
     pub bytes: u64,
-    /// Packs to delete.
     pub garbage: usize,
-    /// Their bytes.
     pub freed: u64,
 }
 

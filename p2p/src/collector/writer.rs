@@ -17,38 +17,29 @@ use crate::journal::{Condemnations, PackReference};
 /// may name packs that get deleted. That is harmless, since no record was declared durable through them.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum DurabilityStateMachine {
-    /// Write the references.
     WriteReferences(WriteReferencesStep),
-    /// List all condemnation keys.
     List(ListCondemnationKeysStep),
-    /// Read the condemnations.
     Read(ReadCondemnedPacksStep),
-    /// Check that the packs exist.
     CheckPacks(CheckPacksStep),
-    /// Finished.
     Done(DurabilityResult),
 }
 
-/// The next step is writing the references.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct WriteReferencesStep {
     references: Vec<PackReference>,
 }
 
-/// The next step is listing all condemnation keys.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct ListCondemnationKeysStep {
     references: Vec<PackReference>,
 }
 
-/// The next step is reading condemnations.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct ReadCondemnedPacksStep {
     references: Vec<PackReference>,
     reader: CondemnationReader,
 }
 
-/// The next step is checking that the packs exist.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct CheckPacksStep {
     references: Vec<PackReference>,
@@ -56,10 +47,8 @@ pub struct CheckPacksStep {
     condemned: BTreeSet<PackId>,
 }
 
-/// The result of a writer.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct DurabilityResult {
-    /// The durable records.
     pub durable: Vec<RecordId>,
     /// Condemned or missing packs. Records that refer to them need other packs.
     pub unreliable: BTreeSet<PackId>,
@@ -73,7 +62,6 @@ impl DurabilityStateMachine {
 }
 
 impl WriteReferencesStep {
-    /// The references to write to the journal.
     pub fn references(&self) -> &[PackReference] {
         &self.references
     }
@@ -98,7 +86,6 @@ impl ListCondemnationKeysStep {
 }
 
 impl ReadCondemnedPacksStep {
-    /// The keeper and key of the next object to read.
     pub fn next(&self) -> (&NodeId, &str) {
         self.reader.next()
     }
@@ -124,7 +111,6 @@ fn next_step(references: Vec<PackReference>, reader: CondemnationReader) -> Dura
 }
 
 impl CheckPacksStep {
-    /// The packs to check for existence.
     pub fn packs(&self) -> &BTreeSet<PackId> {
         &self.packs
     }

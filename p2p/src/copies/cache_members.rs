@@ -19,9 +19,7 @@ pub const LAPSE_AFTER: Duration = Duration::from_secs(8 * 24 * 60 * 60);
 /// The inputs for [`CacheMembers`] that are not in the directory: this node's settings, connections and clock.
 #[derive(Clone, Debug)]
 pub struct LocalNodeState {
-    /// The id of this node.
     pub me: NodeId,
-    /// The members that this node is connected to.
     pub connected: Vec<NodeId>,
     /// How far away those members are on the network. A member without an entry counts as near.
     pub tiers: BTreeMap<NodeId, SourceTier>,
@@ -66,7 +64,6 @@ pub(super) struct CacheMember {
 pub struct PromisedCopies {
     pub(super) hash: StorePathHash,
     pub(super) nar: NarTag,
-    /// The members whose promise counts.
     pub promised_by: Vec<NodeId>,
 }
 
@@ -149,7 +146,6 @@ impl CacheMembers {
         self.replicas.min(self.members.len()).max(1)
     }
 
-    /// Returns whether the promises of `node` count.
     pub fn is_counted(&self, node: NodeId) -> bool {
         let member = self.members.get(&node);
         member.is_some_and(|member| !member.has_lapsed)
@@ -189,7 +185,6 @@ impl CacheMembers {
         self.members.get(&node)?.presence
     }
 
-    /// Returns whether `node` and this node may both write the cache.
     pub fn may_both_write(&self, node: NodeId) -> bool {
         let member = self.members.get(&node);
         self.may_write && member.is_some_and(|member| member.may_write)
@@ -262,7 +257,6 @@ impl CacheMembers {
         })
     }
 
-    /// Returns whether one of the [`copy_recipients`](Self::copy_recipients) would accept a copy now.
     pub fn has_available_recipient(&self) -> bool {
         self.copy_recipients().any(|node| self.is_available(node))
     }
@@ -303,7 +297,6 @@ impl CacheMembers {
         dots.any(|dot| directory.is_durable(dot))
     }
 
-    /// Returns the number of legacy members that have announced a NAR.
     pub fn count_legacy_holders(&self, directory: &Directory, nar: NarTag) -> usize {
         let holders = directory.holders(nar).into_iter();
         holders.filter(|node| self.is_legacy(*node)).count()

@@ -13,9 +13,7 @@ pub struct StorageCapacity {
     pub used: u64,
     /// The part of `used` that may not be evicted.
     pub protected: u64,
-    /// The size of the file system.
     pub disk: u64,
-    /// The free space of the file system.
     pub free: u64,
 }
 

@@ -31,7 +31,6 @@ pub enum PathAction {
     TakeSignatures(Box<PathInfo>),
     /// Promise the stored version and write its record again, with the time of its push.
     Announce,
-    /// Promise the stored version.
     Promise,
     /// Show in `status` that the cluster is missing the record, and that this node may not write it.
     ReportUnrecorded,
@@ -53,7 +52,6 @@ pub enum PathAction {
     FetchAttachments(Vec<Attachment>),
     /// Delete the attachments once a member that has promised the path confirms that it has them.
     HandOverAttachments,
-    /// Delete the attachments.
     DeleteAttachments,
     /// Plan the path again, within 30 seconds.
     Wait,

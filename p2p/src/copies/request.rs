@@ -10,9 +10,7 @@ use crate::record::{CopyPolicy, LogPosition, VersionTag};
 /// A request to keep one version, evaluated against the directory. `jobs/copies/responder.rs` in the node executes it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EvaluatedKeepRequest {
-    /// Whether this node should keep the version, if it has the capacity.
     pub should_keep: bool,
-    /// Whether this node has already promised the version.
     pub is_promised: bool,
     /// Whether the requester is about to give up its copy.
     pub is_handover: bool,
@@ -20,14 +18,12 @@ pub struct EvaluatedKeepRequest {
     pub is_behind: bool,
 }
 
-/// What a member has of the version that it is requested to keep.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LocalCopyState {
     /// The member is busy fetching or checking.
     Busy,
     /// The member stores the version, and has just verified its hash.
     Checked,
-    /// The member stores the version.
     Stored,
     /// The member knows the version from the logs, and stores no other NAR of the path that takes precedence over it.
     Fetchable,
@@ -35,16 +31,13 @@ pub enum LocalCopyState {
     Unavailable,
 }
 
-/// A member's next step for a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeepStep {
-    /// Send this reply.
     Reply(KeepReply),
     /// Put the logs and the promise on disk, and confirm.
     Promise,
     /// Verify the hash of the stored version, and then promise it.
     Check,
-    /// Fetch the version, and then promise it.
     Fetch,
 }
 

@@ -160,11 +160,9 @@ pub enum SearchGoal {
 /// A member's reply to the request to keep a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum KeepReply {
-    /// The member has the path, and its promise is on disk.
     Promised,
     /// The member is fetching or checking the path.
     Working,
-    /// The member has no capacity for the path.
     NoCapacity,
     /// The member cannot accept the path now for another reason, or did not reply.
     Declined,
@@ -223,12 +221,10 @@ impl PromiseSearch {
         self.replies.insert(node, reply);
     }
 
-    /// Returns the reply of a member, if it was queried.
     pub fn reply_of(&self, node: NodeId) -> Option<KeepReply> {
         self.replies.get(&node).copied()
     }
 
-    /// Returns whether any member has given this reply.
     pub fn has(&self, reply: KeepReply) -> bool {
         self.replies.values().any(|given| *given == reply)
     }

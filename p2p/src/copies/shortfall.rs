@@ -12,9 +12,7 @@ use crate::record::{CopyPolicy, NarTag};
 /// The reasons why a version needs another copy.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ShortfallReasons {
-    /// The NAR of the version.
     pub nar: NarTag,
-    /// Whether the version has fewer copies than it should.
     pub is_under_replicated: bool,
     /// Whether this node keeps all paths, but has not promised this one.
     pub is_missed_here: bool,

@@ -16,11 +16,9 @@ use crate::record::{Attachment, CopyPolicy, NarTag, OriginalPush, PathRecord, Re
 pub struct PathPlanInputs {
     /// Whether the directory has the configuration of its cache.
     pub is_cache_known: bool,
-    /// Whether this node may write that cache.
     pub may_write: bool,
     /// Whether the directory may still lack records that other members have.
     pub sync_state: LogSyncState,
-    /// Why the path is planned now.
     pub trigger: PlanTrigger,
     /// Whether the path has a live record.
     pub is_announced: bool,
@@ -30,13 +28,11 @@ pub struct PathPlanInputs {
     pub stored: Option<StoredPath>,
     /// The announced versions that need another copy.
     pub shortfalls: Vec<ShortfallReasons>,
-    /// Whether this node stores an attachment of the path.
     pub has_attachments: bool,
     /// The announced attachments that this node does not store.
     pub missing_attachments: Vec<Attachment>,
 }
 
-/// Why a path is planned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PlanTrigger {
     /// The path or its records have just changed, so the two may differ.
@@ -61,10 +57,8 @@ impl PlanTrigger {
     }
 }
 
-/// The version of a path that a node stores.
 #[derive(Clone, Debug)]
 pub struct StoredPath {
-    /// The NAR of the version.
     pub nar: NarTag,
     /// Whether the NAR is undamaged, as far as the node knows.
     pub is_intact: bool,
@@ -100,19 +94,16 @@ pub enum PathMismatch {
     Unrecorded {
         /// Whether this node knows of a use within the retention period, or there is no such period.
         is_used: bool,
-        /// Whether a pin needs it.
         is_pinned: bool,
         /// Whether this node was away for so long that a record of the path's removal may have left the logs again.
         is_doubtful: bool,
     },
     /// No log mentions it, and this node has just joined again after less than a year.
     Rejoined {
-        /// How the path came to this node.
         origin: RejoinedPathOrigin,
         /// Whether it has a valid signature of the cache, without which its record would not count.
         is_signed: bool,
     },
-    /// Another version of the path has won.
     Replaced(ReplacedVersion),
 }
 
@@ -121,9 +112,7 @@ pub enum PathMismatch {
 pub struct ReplacedVersion {
     /// The position of the rival's record.
     pub dot: RecordId,
-    /// The rival's record.
     pub record: Box<PathRecord>,
-    /// The rival's copies.
     pub rival: RivalAvailability,
     /// Whether the stored version still has a live record too.
     pub is_announced: bool,

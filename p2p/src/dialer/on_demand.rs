@@ -51,7 +51,6 @@ impl Dialer {
         *node != self.me && self.selection.is_awaited(now, node)
     }
 
-    /// Whether this node has a use for a connection to `node`.
     pub(crate) fn needs_connection(&self, now: Instant, node: &NodeId) -> bool {
         self.selection.needs_connection(now, node)
     }

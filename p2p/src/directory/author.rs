@@ -16,12 +16,9 @@ use crate::membership::time::UnixTime;
 use crate::record::{MemberContact, MemberPresence, PathRemovalRecord, Record, kind};
 use crate::segment::{Segment, SegmentHead, SegmentId, SegmentKind};
 
-/// The last folded segment of a log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogTip {
-    /// The log's author.
     pub node: NodeId,
-    /// Number of its last segment.
     pub seq: u64,
     /// The id of that segment.
     pub id: SegmentId,
@@ -50,10 +47,8 @@ pub(crate) struct LogDependency {
     pub(crate) folded: u64,
 }
 
-/// The parts of one checkpoint that have arrived so far.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct CheckpointParts {
-    /// The segment number of the first part.
     pub(crate) start: u64,
     part_count: u32,
     /// The position of the first record in each received part. Positions ascend across all parts.

@@ -10,29 +10,22 @@ use crate::record::NarTag;
 pub enum DirectoryChange {
     /// A path of a cache appeared, changed or was removed.
     Path {
-        /// The path's cache.
         cache: CacheId,
-        /// Its hash part.
         hash: StorePathHash,
     },
     /// A path has a new build log or realisation.
     Attachment {
-        /// The path's cache.
         cache: CacheId,
-        /// Its hash part.
         hash: StorePathHash,
     },
-    /// The configuration of this cache changed.
     Cache(CacheId),
     /// A key of a cache was granted to the named node.
     Grant(NodeId),
     /// The named node's membership, rights or heartbeat changed.
     Member(NodeId),
-    /// The set of members that store this NAR changed.
     Holders(NarTag),
     /// A member withdrew its promise to keep a path of this cache.
     PromiseWithdrawn(CacheId),
-    /// The pins of this cache changed.
     Pins(CacheId),
     /// The named node declared records durable.
     Durable(NodeId),
@@ -40,7 +33,6 @@ pub enum DirectoryChange {
     Everything,
 }
 
-/// The result of folding a segment.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct FoldResult {
     /// Possible changes, in no particular order.

@@ -17,7 +17,6 @@ pub struct LiveRecord {
     pub seq: u64,
     /// Position in that segment.
     pub index: u16,
-    /// The record in wire form.
     pub encoded: Vec<u8>,
 }
 
@@ -50,7 +49,6 @@ struct RecordLocation {
 }
 
 impl LiveRecord {
-    /// The record as an entry of a checkpoint.
     pub fn to_checkpoint_entry(&self) -> Vec<u8> {
         Segment::checkpoint_entry(self.seq, self.index, &self.encoded)
     }

@@ -12,7 +12,6 @@ use crate::record::{
 };
 
 impl Directory {
-    /// Whether `node` is among the [`promisers`](Self::promisers) of a path version.
     pub fn has_promised(&self, node: NodeId, cache: CacheId, version: VersionTag) -> bool {
         self.promisers(cache, version).any(|other| other == node)
     }
@@ -39,7 +38,6 @@ impl Directory {
         self.author(node)?.derived.presence
     }
 
-    /// Whether a member's program has an ability.
     pub fn has_ability(&self, node: NodeId, ability: MemberAbilities) -> bool {
         self.presence(node)
             .is_some_and(|presence| presence.abilities.contains(ability))

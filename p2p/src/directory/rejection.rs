@@ -6,13 +6,10 @@ use crate::log::LogError;
 use crate::record::LogPosition;
 use crate::segment::{ForkProof, SegmentError};
 
-/// Why a segment is not folded.
 #[derive(Debug, Error)]
 pub enum SegmentRejection {
-    /// The segment is already stored.
     #[error("segment is known")]
     Duplicate,
-    /// Segments before it are missing.
     #[error("segments from {next} on are missing")]
     Gap {
         /// The first missing segment.
@@ -24,7 +21,6 @@ pub enum SegmentRejection {
     /// The author signed two conflicting segments, and is excluded once this proof is folded.
     #[error("author wrote two logs")]
     Fork(Box<ForkProof>),
-    /// The author forked its log earlier.
     #[error("author wrote two logs earlier")]
     ForkedEarlier,
     /// A revocation excludes the segment, or its author is a CI job whose log was dropped.
@@ -33,7 +29,6 @@ pub enum SegmentRejection {
     /// The author has published no certificate for this cluster.
     #[error("author is not a member")]
     NotMember,
-    /// The segment belongs to another cluster.
     #[error("segment of another cluster")]
     WrongCluster,
     /// The segment does not fit its claimed position.
@@ -42,10 +37,8 @@ pub enum SegmentRejection {
     /// The author's log has reached the size limit.
     #[error("log of its author is too long")]
     LogTooLong,
-    /// The limit on authors is reached.
     #[error("too many authors")]
     TooManyAuthors,
-    /// Not a segment, or not signed by its author.
     #[error("not a segment: {0}")]
     Malformed(#[from] SegmentError),
     /// Log storage failed. The segment is not folded.

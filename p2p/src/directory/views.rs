@@ -43,15 +43,12 @@ impl RecordLiveness {
     }
 }
 
-/// A cache and its effective name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CacheView<'a> {
-    /// The cache's id.
     pub id: CacheId,
     /// Unique among live caches. If several were created with one name, the lowest id gets it and
     /// the others are [`fallback_names`].
     pub name: CacheName,
-    /// The cache's configuration.
     pub config: &'a CacheConfig,
 }
 
@@ -60,14 +57,11 @@ pub struct CacheView<'a> {
 pub struct PinView<'a> {
     /// The pin's record, needed to remove it.
     pub dot: RecordId,
-    /// The pin.
     pub pin: &'a Pin,
 }
 
-/// A path of a cache and the data that determines its retention.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PathRetentionInfo {
-    /// Its hash part.
     pub hash: StorePathHash,
     /// The path's live records, trusted or not. A removal must name all of them.
     pub dots: Vec<RecordId>,
@@ -82,7 +76,6 @@ pub struct PathRetentionInfo {
 pub struct RenewalOfRemovedPush {
     /// The renewing record.
     pub dot: RecordId,
-    /// Why the push was removed.
     pub reason: RemovalReason,
 }
 

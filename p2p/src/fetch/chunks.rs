@@ -45,7 +45,6 @@ impl ChunkStates {
         self.open[section as usize]
     }
 
-    /// Whether any chunk of a section is stored or requested.
     pub(super) fn is_started(&self, section: u32) -> bool {
         (self.open_chunk_count(section) as usize) < self.layout.chunks_of(section).len()
     }

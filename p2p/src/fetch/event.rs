@@ -39,12 +39,10 @@ impl SourceTier {
     }
 }
 
-/// Identifies a request within one download.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RequestId(pub(super) u32);
 
 impl RequestId {
-    /// The id with this sequence number.
     pub const fn from_number(number: u32) -> Self {
         Self(number)
     }
@@ -55,7 +53,6 @@ impl RequestId {
     }
 }
 
-/// An input to a download.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FetchEvent {
     /// A peer announced its sections, replacing its earlier announcement. A peer that is still fetching sends
@@ -65,7 +62,6 @@ pub enum FetchEvent {
         tier: SourceTier,
         have: HeldSections,
     },
-    /// A source gained sections.
     SectionsGained {
         node: NodeId,
         /// The new sections. Out-of-range sections are ignored.
@@ -120,13 +116,10 @@ pub enum FetchEvent {
     Tick,
 }
 
-/// An output of a download.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FetchAction {
-    /// Request chunks from a source.
     Request {
         node: NodeId,
-        /// Identifies the responses.
         request: RequestId,
         /// At most [`RANGES_MAX`](crate::wire::RANGES_MAX) chunk ranges of one section.
         ranges: Vec<ChunkRange>,
@@ -153,17 +146,14 @@ pub enum FetchAction {
     Failed(FetchError),
 }
 
-/// Why a node is banned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BanReason {
     /// The node sent a chunk that failed verification.
     WrongBytes,
 }
 
-/// Why a download failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum FetchError {
-    /// No known source has the missing chunks.
     #[error("no source holds the missing chunks")]
     NoSource,
     /// The sources of the missing chunks do not deliver them.
@@ -171,7 +161,6 @@ pub enum FetchError {
     NoProgress,
 }
 
-/// Statistics of a download.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FetchStats {
     /// Bytes of chunks that arrived and were needed.

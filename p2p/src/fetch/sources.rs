@@ -21,7 +21,6 @@ pub const SOURCES_MAX: usize = 64;
 pub(super) struct ChunkSource {
     pub(super) tier: SourceTier,
     pub(super) have: SectionSet,
-    /// Whether the source has the complete NAR, and so is not fetching it.
     pub(super) is_complete: bool,
     /// Bytes that this download has in flight from the source.
     pub(super) in_flight: u64,
@@ -257,7 +256,6 @@ impl SourceTable {
         self.complete_sources().map(|source| source.tier).min()
     }
 
-    /// The fetching sources with which this node divides the work.
     fn crowd(&self) -> impl Iterator<Item = &ChunkSource> {
         let tier = self.crowd_tier();
         let sources = self.map.values();

@@ -34,12 +34,10 @@ impl NodeAddress {
         Ok(Self { multiaddr, node })
     }
 
-    /// The text to dial.
     pub fn multiaddr(&self) -> &str {
         &self.multiaddr
     }
 
-    /// The node expected at this address.
     pub fn node(&self) -> NodeId {
         self.node
     }
@@ -81,7 +79,6 @@ impl TryFrom<RawAddress> for NodeAddress {
     }
 }
 
-/// Text that cannot be an address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[error("not a multiaddr of at most {max} characters", max = NodeAddress::LEN_MAX)]
 pub struct AddressError;

@@ -15,7 +15,6 @@ use crate::signed::StatementSigner;
 /// Everything that a machine needs to become an administrator. `Debug` omits the key.
 #[derive(Clone, Debug)]
 pub struct ClusterBackup {
-    /// The cluster key.
     pub key: ClusterKey,
     /// The cluster's founding record, with which a node that is no member can find the cluster.
     pub genesis: Option<ClusterGenesis>,

@@ -27,15 +27,11 @@ pub type SerialNumber = [u8; 16];
 /// Makes `node` a member of `cluster`. Untrusted until its chain is checked.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Certificate {
-    /// [`VERSION`] of this record.
     pub version: u8,
-    /// The cluster.
     pub cluster: ClusterId,
-    /// The member.
     pub node: NodeId,
     /// The key that secrets for this node are encrypted to. Trusted only if the node itself presents the certificate.
     pub sealing_key: SealingKey,
-    /// The node's role.
     pub role: Role,
     /// The node's cache permissions.
     pub scopes: Scopes,
@@ -45,27 +41,20 @@ pub struct Certificate {
     pub issued_at: UnixTime,
     /// The last second of validity.
     pub not_after: UnixTime,
-    /// The key that signs the certificate.
     pub issuer: CertIssuer,
 }
 
-/// The key that signs a certificate.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CertIssuer {
-    /// The cluster key.
     Cluster,
     /// The key named in this delegation.
     Delegate(Box<Signed<Delegation>>),
 }
 
-/// The subject and rights of a certificate, as chosen by its issuer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CertificateSubject {
-    /// The node.
     pub node: NodeId,
-    /// The key that secrets for the node are sealed to.
     pub sealing_key: SealingKey,
-    /// The node's role.
     pub role: Role,
     /// The node's cache permissions.
     pub scopes: Scopes,
@@ -109,7 +98,6 @@ impl Certificate {
         self.issued_at.plus(lifetime - lifetime / 3)
     }
 
-    /// The certificate's subject and rights.
     pub fn subject(&self) -> CertificateSubject {
         CertificateSubject {
             node: self.node,
@@ -189,13 +177,10 @@ impl Signed<Certificate> {
 /// Lets `key` make certificates within these bounds. Signed by the cluster key alone.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Delegation {
-    /// [`VERSION`] of this record.
     pub version: u8,
-    /// The cluster.
     pub cluster: ClusterId,
     /// The key that may issue certificates.
     pub key: NodeId,
-    /// The key's purpose.
     pub usage: DelegatedKeyUsage,
     /// The highest role it may give.
     pub role: Role,
@@ -207,7 +192,6 @@ pub struct Delegation {
     pub not_after: UnixTime,
 }
 
-/// The purpose of a delegated key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DelegatedKeyUsage {
     /// The key of an open ticket, with which its holders issue their own certificates.
@@ -245,16 +229,12 @@ fn check_version_and_cluster(
     Ok(())
 }
 
-/// Why a certificate or delegation is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum CertificateError {
-    /// The version is unsupported.
     #[error("certificate has version {0}, expected {VERSION}")]
     Version(u8),
-    /// Issued for another cluster.
     #[error("certificate of another cluster, {0}")]
     Cluster(ClusterId),
-    /// A signature in the chain is invalid.
     #[error("certificate not signed by the cluster or its delegate")]
     Signature,
     /// A delegate gave a role or scopes that it does not have.
@@ -263,7 +243,6 @@ pub enum CertificateError {
     /// The lifetime exceeds the maximum or outlasts the delegation.
     #[error("certificate lives longer than its issuer may make it")]
     Lifetime,
-    /// Expired, but otherwise valid.
     #[error("certificate expired at {0}")]
     Expired(UnixTime),
 }

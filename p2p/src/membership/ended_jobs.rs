@@ -12,7 +12,6 @@ use crate::signed::{Signed, Statement};
 /// Only the cluster key signs it: without the logs, nobody can check that these were jobs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EndedJobs {
-    /// The cluster.
     pub cluster: ClusterId,
     /// The jobs' nodes, at most [`EndedJobs::NODES_MAX`].
     pub nodes: Vec<NodeId>,

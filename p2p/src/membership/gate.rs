@@ -50,13 +50,10 @@ pub const RENEWAL_GRACE: Duration = Duration::from_secs(180 * 24 * 60 * 60);
 pub struct GateView {
     /// This node.
     pub node: NodeId,
-    /// This node's sealing key.
     pub sealing_key: SealingKey,
     /// The cluster that this node belongs to or is joining.
     pub genesis: ClusterGenesis,
-    /// Whether this node is a member or joining.
     pub membership: LocalMembership,
-    /// The known revocations.
     pub revocations: RevocationSet,
     /// Whether this node redeems tickets and renews certificates.
     pub is_issuer: bool,
@@ -75,7 +72,6 @@ pub struct GateView {
 }
 
 impl GateView {
-    /// The rights that replace those in the certificate of `node`.
     pub fn rights_of(&self, node: &NodeId) -> Option<&MemberRights> {
         self.rights.get(node).map(Signed::value)
     }
@@ -118,7 +114,6 @@ impl GateView {
     }
 }
 
-/// A node's membership state.
 #[derive(Clone, Debug)]
 pub enum LocalMembership {
     /// The node has a counted ticket with this key.
@@ -130,7 +125,6 @@ pub enum LocalMembership {
 /// The outcome of a hello that is not refused.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum GateDecision {
-    /// Admit the dialer.
     Admit,
     /// Renew the dialer's certificate. If that fails, the result for its old one applies.
     Renew(CertificateSubject, Result<(), AdmissionRefusal>),
@@ -343,7 +337,6 @@ pub trait GateBackend: Send + Sync + 'static {
     fn record_refusal(&self, remote: NodeId, refusal: &AdmissionRefusal, by: RefusingSide);
 }
 
-/// The side that refused a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RefusingSide {
     /// The listener, whose reason is not trusted.
@@ -352,13 +345,11 @@ pub enum RefusingSide {
     Us,
 }
 
-/// The transport gate of a member or joining node.
 pub struct MemberGate<S> {
     pub(super) state: S,
 }
 
 impl<S: GateBackend> MemberGate<S> {
-    /// The gate of the node with this state.
     pub fn new(state: S) -> MemberGate<S> {
         MemberGate { state }
     }

@@ -19,13 +19,11 @@ use crate::signed::StatementSigner;
 /// The founding record of a cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterGenesis {
-    /// [`VERSION`] of this record.
     pub version: u8,
     /// The cluster's root public key.
     pub cluster_key: NodeId,
     /// Random: distinguishes clusters founded with one key and name.
     pub nonce: [u8; 16],
-    /// The cluster's display name.
     pub name: ClusterName,
 }
 
@@ -69,7 +67,6 @@ impl ClusterName {
     /// Longest name, in characters, which are bytes.
     pub const LEN_MAX: usize = 64;
 
-    /// Its text.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -175,13 +172,10 @@ impl FromStr for ClusterKey {
 /// An invalid genesis record, cluster name or cluster key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum GenesisError {
-    /// Written by a newer version of the program.
     #[error("genesis record has version {0}, newer than {VERSION}")]
     Version(u8),
-    /// Not the encoding of a genesis record.
     #[error("not a genesis record")]
     Malformed,
-    /// Not the name of a cluster.
     #[error(
         "cluster name must be 1 to 64 letters, digits, spaces and `._-`, first a letter or digit"
     )]

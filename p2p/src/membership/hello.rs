@@ -24,7 +24,6 @@ pub use crate::membership::refusal::AdmissionRefusal;
 /// The dialer's message.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hello {
-    /// The dialer's credential.
     pub credential: Credential,
     /// A hash of the revocations that the dialer knows, from which the listener sees whether to send its own.
     pub revocations_digest: [u8; 32],
@@ -35,7 +34,6 @@ pub struct Hello {
 pub enum Credential {
     /// A member's certificate. With an open ticket, a new member issues its own.
     Member(Signed<Certificate>),
-    /// A request to join.
     Join(JoinCredential),
 }
 
@@ -100,13 +98,10 @@ impl Hello {
 /// The listener's message.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum HelloReply {
-    /// The dialer is admitted.
     Admitted(Box<AdmittedReply>),
-    /// The dialer is refused.
     Refused(AdmissionRefusal),
 }
 
-/// The reply to an admitted dialer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AdmittedReply {
     /// The listener's own certificate.

@@ -56,7 +56,6 @@ impl Debug for InviteKey {
     }
 }
 
-/// The terms of an invitation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InviteTerms {
     /// The new member's role.
@@ -91,7 +90,6 @@ impl Invite {
     /// Maximum uses of an invitation. Use an open ticket for more.
     pub const USES_MAX: u32 = 1024;
 
-    /// Creates an unused invitation for `uses` nodes.
     pub fn new(key: NodeId, terms: InviteTerms, uses: u32) -> Result<Self, InviteError> {
         if !(1..=Self::USES_MAX).contains(&uses) {
             return Err(InviteError::Uses(uses));
@@ -109,18 +107,15 @@ impl Invite {
         self.key
     }
 
-    /// The invitation's terms.
     pub fn terms(&self) -> &InviteTerms {
         &self.terms
     }
 
-    /// The number of remaining uses.
     pub fn uses_left(&self) -> u32 {
         let used = u32::try_from(self.redeemed.len()).unwrap_or(u32::MAX);
         self.uses.saturating_sub(used)
     }
 
-    /// The nodes that redeemed the invitation.
     pub fn redeemed(&self) -> &BTreeSet<NodeId> {
         &self.redeemed
     }
@@ -136,7 +131,6 @@ pub struct InviteTable {
 }
 
 impl InviteTable {
-    /// Most invitations that are remembered.
     pub const COUNT_MAX: usize = 1024;
 
     /// Adds `invite`. Expired invitations are dropped only when the table is full, so that a late
@@ -231,7 +225,6 @@ pub enum InviteError {
     /// The table is full of unexpired invitations.
     #[error("{max} invitations are open already: revoke some", max = InviteTable::COUNT_MAX)]
     Full,
-    /// An invitation with this key already exists.
     #[error("invitation is known already")]
     Known,
 }

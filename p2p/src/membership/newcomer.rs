@@ -15,7 +15,6 @@ use crate::transport::gate::{self, AdmissionGate, GateResponse};
 pub struct NewcomerGate<S>(MemberGate<S>);
 
 impl<S: GateBackend> NewcomerGate<S> {
-    /// The gate of the node with this state.
     pub fn new(state: S) -> NewcomerGate<S> {
         NewcomerGate(MemberGate::new(state))
     }

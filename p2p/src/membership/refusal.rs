@@ -16,7 +16,6 @@ pub enum AdmissionRefusal {
     /// The certificate does not lead back to the cluster's key, or is another node's.
     #[error("not a member: the certificate is not valid for this node and cluster")]
     NotAMember,
-    /// A member, but of another cluster.
     #[error("member of another cluster")]
     OtherCluster,
     /// The certificate has expired and cannot be renewed here.
@@ -28,19 +27,16 @@ pub enum AdmissionRefusal {
     /// The node or its issuer was revoked.
     #[error("revoked: this key is out of the cluster for good")]
     Revoked,
-    /// The ticket has expired.
     #[error("ticket expired at {not_after}: ask for a new one")]
     TicketExpired {
         /// The last second of validity.
         not_after: UnixTime,
     },
-    /// The ticket has no uses left.
     #[error("ticket is used up: ask for a new one")]
     TicketUsedUp,
     /// This issuer did not create the ticket, or withdrew it.
     #[error("ticket is unknown here: withdrawn, or made by another issuer")]
     TicketUnknown,
-    /// The ticket's key was revoked.
     #[error("ticket is revoked: ask for a new one")]
     TicketRevoked,
     /// The proof is not by the ticket's key, or for another pair of nodes.
@@ -71,7 +67,6 @@ pub enum AdmissionRefusal {
 }
 
 impl AdmissionRefusal {
-    /// Most issuers that are named.
     pub const ISSUERS_MAX: usize = 4;
 }
 

@@ -27,9 +27,7 @@ use crate::signed::{Signed, Statement};
 /// Revokes `subject` in `cluster`. Only the cluster key can sign it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Revocation {
-    /// [`VERSION`] of this record.
     pub version: u8,
-    /// The cluster.
     pub cluster: ClusterId,
     /// The revoked node, ticket or cache.
     pub subject: RevocationSubject,
@@ -52,7 +50,6 @@ impl Revocation {
     }
 }
 
-/// The target of a revocation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum RevocationSubject {
     /// A node, as member and as issuer.
@@ -129,7 +126,6 @@ impl RevocationSet {
         Ok(true)
     }
 
-    /// The revocation of `subject`, if any.
     pub fn get(&self, subject: RevocationSubject) -> Option<&Revocation> {
         self.signed(subject).map(Signed::value)
     }
@@ -140,7 +136,6 @@ impl RevocationSet {
             || self.signed(RevocationSubject::withdrawal(ticket)).is_some()
     }
 
-    /// The revocation of `subject` with its signature.
     pub fn signed(&self, subject: RevocationSubject) -> Option<&Signed<Revocation>> {
         self.by_subject.get(&subject)
     }
@@ -186,16 +181,12 @@ fn strictness(revocation: &Signed<Revocation>) -> (u64, Vec<u8>) {
     (kept, revocation.encode())
 }
 
-/// Why a revocation is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum RevocationError {
-    /// The version is unsupported.
     #[error("revocation has version {0}, expected {VERSION}")]
     Version(u8),
-    /// Issued for another cluster.
     #[error("revocation of another cluster, {0}")]
     Cluster(ClusterId),
-    /// Not signed by the cluster key.
     #[error("revocation not signed by the cluster")]
     Signature,
 }

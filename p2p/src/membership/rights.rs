@@ -20,19 +20,14 @@ use crate::signed::{Signed, Statement};
 /// The rights of a member, which replace those in its certificate. Only the cluster key signs them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberRights {
-    /// The cluster.
     pub cluster: ClusterId,
-    /// The member.
     pub node: NodeId,
     /// Grows with every change.
     pub version: u32,
-    /// The member's role.
     pub role: Role,
-    /// The member's cache permissions.
     pub scopes: Scopes,
     /// Whether the member may have the cluster key.
     pub admin: bool,
-    /// Whether the member has written a backup of the cluster key.
     pub has_backup: bool,
 }
 

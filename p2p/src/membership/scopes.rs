@@ -28,7 +28,6 @@ pub struct Scopes {
 }
 
 impl Scopes {
-    /// Most patterns per right.
     pub const PATTERNS_MAX: usize = 16;
 
     /// Creates scopes, ignoring order and duplicates.
@@ -93,12 +92,10 @@ impl Scopes {
         &self.write
     }
 
-    /// Whether `cache` may be read.
     pub fn may_read(&self, cache: &CacheName) -> bool {
         self.read.iter().any(|pattern| pattern.matches(cache))
     }
 
-    /// Whether `cache` may be written.
     pub fn may_write(&self, cache: &CacheName) -> bool {
         self.write.iter().any(|pattern| pattern.matches(cache))
     }
@@ -189,7 +186,6 @@ impl From<Scopes> for RawScopes {
 pub struct CachePattern(Box<str>);
 
 impl CachePattern {
-    /// The pattern that every cache matches.
     pub fn any() -> Self {
         Self("*".into())
     }
@@ -198,12 +194,10 @@ impl CachePattern {
         Self("-no-key".into())
     }
 
-    /// Its text.
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
-    /// Whether the pattern matches `cache`.
     pub fn matches(&self, cache: &CacheName) -> bool {
         glob(self.0.as_bytes(), cache.as_str().as_bytes())
     }
@@ -281,10 +275,8 @@ impl TryFrom<String> for CachePattern {
     }
 }
 
-/// Why scopes are invalid.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum ScopesError {
-    /// Too many patterns for one right.
     #[error("{0} cache patterns, not at most {max}", max = Scopes::PATTERNS_MAX)]
     Count(usize),
     /// A pattern is empty or longer than a cache name.

@@ -44,7 +44,6 @@ impl SealingKey {
         Ok(Self(key.to_montgomery().to_bytes()))
     }
 
-    /// Its bytes.
     pub const fn as_bytes(&self) -> &[u8; 32] {
         &self.0
     }
@@ -76,7 +75,6 @@ impl SealingKey {
 pub struct OpeningKey(StaticSecret);
 
 impl OpeningKey {
-    /// The key of the node with this identity.
     pub fn from_identity(identity: &Identity) -> Self {
         Self(identity.derive_secret(OPENING_KEY_CONTEXT).into())
     }
@@ -117,11 +115,8 @@ impl Debug for OpeningKey {
 /// The authenticated context of a sealed secret.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SecretContext {
-    /// The cluster.
     pub cluster: ClusterId,
-    /// The cache.
     pub cache: CacheId,
-    /// The recipient.
     pub recipient: NodeId,
 }
 
@@ -179,13 +174,10 @@ impl Debug for ScopeKey {
 /// The authenticated context of a sealed record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RecordContext {
-    /// The cluster.
     pub cluster: ClusterId,
-    /// The cache.
     pub cache: CacheId,
     /// The generation of the cache's key, which rises with each rotation.
     pub epoch: u64,
-    /// The record's author.
     pub author: NodeId,
 }
 

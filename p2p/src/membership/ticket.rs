@@ -49,7 +49,6 @@ pub enum TicketKind {
 }
 
 impl Ticket {
-    /// Most addresses in a ticket.
     pub const ADDRESSES_MAX: usize = 4;
     /// Longest text that is read, in bytes.
     pub const TEXT_LEN_MAX: usize = 8192;
@@ -79,7 +78,6 @@ impl Ticket {
         })
     }
 
-    /// The cluster to join.
     pub fn genesis(&self) -> &ClusterGenesis {
         &self.genesis
     }
@@ -94,12 +92,10 @@ impl Ticket {
         &self.key
     }
 
-    /// How it is redeemed.
     pub fn kind(&self) -> &TicketKind {
         &self.kind
     }
 
-    /// The terms of membership.
     pub fn terms(&self) -> InviteTerms {
         match &self.kind {
             TicketKind::Counted(terms) => terms.clone(),
@@ -107,7 +103,6 @@ impl Ticket {
         }
     }
 
-    /// Checks that the ticket has not expired.
     pub fn check(&self, now: UnixTime) -> Result<(), TicketError> {
         let not_after = self.terms().not_after;
         if now > not_after {
@@ -217,22 +212,17 @@ fn checksum(payload: &[u8]) -> [u8; 4] {
     sum
 }
 
-/// Why a ticket is unusable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum TicketError {
-    /// The text is not a ticket.
     #[error("not a ticket: a ticket begins with `{PREFIX}`")]
     NotATicket,
-    /// Characters were changed or are missing.
     #[error("ticket is damaged or incomplete: copy all of it")]
     Damaged,
-    /// A ticket that this program is too old for.
     #[error("ticket was made by a newer version of attic-node")]
     Newer,
     /// The checksum matches, but the content is invalid.
     #[error("ticket is forged: it is not valid for its cluster")]
     Forged,
-    /// The ticket has expired.
     #[error("ticket expired at {not_after}: ask for a new one")]
     Expired {
         /// The last second of validity.

@@ -93,7 +93,6 @@ pub(crate) struct Behaviour {
 }
 
 impl Behaviour {
-    /// Builds the protocols that `options` enables.
     pub(crate) fn new(
         identity: &Identity,
         options: &NetworkOptions,

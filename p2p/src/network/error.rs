@@ -8,18 +8,13 @@ use thiserror::Error;
 use crate::ids::NodeId;
 use crate::transport::gate::RefusalReason;
 
-/// Why a network does not start.
 #[derive(Debug, Error)]
 pub enum NetworkStartError {
-    /// An address cannot be bound.
     #[error("listen at {address}")]
     Listen {
-        /// The address.
         address: Multiaddr,
-        /// The underlying error.
         source: io::Error,
     },
-    /// The identity cannot sign handshakes.
     #[error("prepare handshakes")]
     Identity(#[source] Box<dyn std::error::Error + Send + Sync>),
     /// The settings of gossip contradict each other.
@@ -33,7 +28,6 @@ pub enum GossipPublishError {
     /// Longer than [`super::GOSSIP_LEN_MAX`].
     #[error("gossip message of {0} bytes is too long")]
     Length(usize),
-    /// No peer subscribes to the topic.
     #[error("no peer follows this topic")]
     NoPeers,
     /// The same bytes were sent within two minutes.
@@ -42,7 +36,6 @@ pub enum GossipPublishError {
     /// All subscribed peers are too slow.
     #[error("the peers are too slow")]
     Congested,
-    /// The network is not running.
     #[error("the network is not available")]
     Unavailable,
 }
@@ -53,7 +46,6 @@ pub enum RequestError {
     /// Longer than [`crate::control::REQUEST_LEN_MAX`].
     #[error("request of {0} bytes is too long")]
     Length(usize),
-    /// There is no connection to the peer.
     #[error("not connected")]
     NotConnected,
     /// All request slots for the peer are taken, and this kind of request does not wait for one.
@@ -65,12 +57,10 @@ pub enum RequestError {
     /// The peer went away, or did not answer this request.
     #[error("the peer did not answer")]
     Failed,
-    /// The network is not running.
     #[error("the network is not available")]
     Unavailable,
 }
 
-/// Why a dial failed.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum DialError {
     /// Either side refused the other as a member of the cluster.
@@ -82,19 +72,15 @@ pub enum DialError {
     /// The connection was accepted, then dropped or ignored during the handshake, as by a busy node.
     #[error("{0}")]
     TurnedAway(String),
-    /// The address is of a kind that cannot be dialed.
     #[error("{0} is not an address of a node")]
     Address(Multiaddr),
-    /// The address belongs to this node.
     #[error("this is the address of this node")]
     OwnAddress,
-    /// A different node answered.
     #[error("another node answers there: {0}")]
     WrongNode(NodeId),
     /// A connection limit was reached, or the peer is banned.
     #[error("connection denied by a limit or a ban")]
     Denied,
-    /// The network is not running.
     #[error("the network is not available")]
     Unavailable,
 }

@@ -71,21 +71,16 @@ pub enum NetworkEvent {
 /// Abuse by a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum PeerMisbehaviour {
-    /// Too many gossip messages.
     #[error("floods with gossip")]
     GossipFlood,
-    /// Too many requests.
     #[error("floods with requests")]
     RequestFlood,
-    /// Too many streams.
     #[error("floods with streams")]
     StreamFlood,
-    /// Too many connections.
     #[error("floods with connections")]
     ConnectionFlood,
 }
 
-/// The side that opened a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ConnectionDirection {
     /// The peer.

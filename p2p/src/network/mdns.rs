@@ -21,11 +21,11 @@ use crate::network::mdns::packet::AddressSighting;
 use crate::network::mdns::responder::MdnsResponder;
 use crate::network::mdns::schedule::RESPONSE_INTERVAL_MIN;
 
-mod interface; // Lists the interfaces, and opens their sockets.
+mod interface;
 mod neighbours; // Remembers the nodes found, until they expire.
-pub(crate) mod packet; // Encodes and decodes the packets.
+pub(crate) mod packet;
 mod responder; // Runs the task of one interface.
-mod schedule; // Decides when to query and to respond.
+mod schedule;
 
 /// Runs an mDNS responder on each interface. Opens no socket until [`MdnsDiscovery::next`] is polled.
 pub(crate) struct MdnsDiscovery {

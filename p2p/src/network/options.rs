@@ -6,7 +6,6 @@ use libp2p::Multiaddr;
 
 use crate::member_list::MemberList;
 
-/// Options for starting the network.
 #[derive(Clone, Debug, Default)]
 pub struct NetworkOptions {
     /// Listen addresses, like `/ip4/0.0.0.0/tcp/0`. TCP only.
@@ -28,7 +27,6 @@ pub struct NetworkOptions {
     pub relay_client: bool,
     /// Relays to stay connected to, to try first and to announce, with `/p2p/…`.
     pub relays: Vec<Multiaddr>,
-    /// Whether to be a relay for other members.
     pub relay_server: bool,
     /// Whether two nodes that met through a relay try to reach each other without it.
     pub hole_punching: bool,
@@ -56,17 +54,14 @@ impl NetworkOptions {
     }
 }
 
-/// A gossip topic.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct GossipTopic(Arc<str>);
 
 impl GossipTopic {
-    /// The topic with this name.
     pub fn new(name: impl Into<Arc<str>>) -> Self {
         Self(name.into())
     }
 
-    /// Its name.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -74,5 +69,4 @@ impl GossipTopic {
 
 /// Longest gossip message, in bytes.
 pub const GOSSIP_LEN_MAX: usize = 64 * 1024;
-/// Maximum topics per node.
 pub const TOPICS_MAX: usize = 16;

@@ -10,7 +10,6 @@ use crate::fetch::SourceTier;
 use crate::ids::NodeId;
 use crate::network::event::ConnectionDirection;
 
-/// A snapshot of the network.
 #[derive(Clone, Debug, Default)]
 pub struct NetworkStatus {
     /// Connected peers, ordered by node.
@@ -38,7 +37,6 @@ impl NetworkStatus {
         persistent.is_some_and(|peers| !peers.contains(node))
     }
 
-    /// A node, if it is connected.
     pub fn peer(&self, node: &NodeId) -> Option<&PeerInfo> {
         self.peers.iter().find(|peer| peer.node == *node)
     }
@@ -47,7 +45,6 @@ impl NetworkStatus {
 /// A connected node.
 #[derive(Clone, Debug)]
 pub struct PeerInfo {
-    /// The peer.
     pub node: NodeId,
     /// The connection's address, then the peer's announced listen addresses.
     pub addresses: Vec<Multiaddr>,
@@ -73,14 +70,10 @@ pub struct PeerInfo {
     pub supports_bulk: bool,
 }
 
-/// A banned node.
 #[derive(Clone, Debug)]
 pub struct PeerBan {
-    /// The node.
     pub node: NodeId,
-    /// When the ban ends.
     pub until: Instant,
-    /// The reason.
     pub why: String,
 }
 

@@ -36,18 +36,18 @@ use crate::network::swarm::state::PersistentNetworkState;
 use crate::relay_search::{RelayRoute, RelaySearches};
 use crate::replica::GossipDecision;
 
-mod connections; // Handles connections that open, replace others and close.
-mod dialing; // Makes connection attempts.
-pub(crate) mod listening; // Opens the listen addresses.
+mod connections;
+mod dialing;
+pub(crate) mod listening;
 mod on_demand; // Connects to the members of a large cluster only while they are needed.
-mod peers; // Records each connected peer, and picks its best connection.
-pub(crate) mod rate_limit; // Detects floods.
+mod peers;
+pub(crate) mod rate_limit;
 mod redial; // Dials a peer that a client waits for.
 mod relays; // Opens circuits, and helps with hole punching.
 mod requests; // Sends and receives requests, and opens *bulk* streams, which carry NAR chunks.
-mod reservation; // Stores the state of one reservation.
+mod reservation;
 mod reserving; // Keeps a reservation with each relaying peer.
-mod resolve; // Resolves host names.
+mod resolve;
 mod route_upgrade; // Moves a connection onto a local network.
 pub(crate) mod state; // Stores what survives a restart of the swarm.
 

@@ -36,7 +36,6 @@ impl EpochKey {
         is_valid.then_some(Self { epoch, key })
     }
 
-    /// The epoch number.
     pub fn epoch(&self) -> u32 {
         self.epoch
     }

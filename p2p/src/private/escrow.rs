@@ -12,9 +12,7 @@ use crate::private::read_grant::KeyGrantPlaintext;
 use crate::record::{CacheGenesis, CacheRight, KeyGrant};
 use crate::signed::Signed;
 
-/// A cache's escrowed owner key.
 pub struct EscrowedKey {
-    /// The cache.
     pub cache: CacheId,
     /// The seed of the owner key.
     pub owner_seed: Zeroizing<[u8; 32]>,

@@ -19,10 +19,8 @@ pub struct Keyring {
 }
 
 impl Keyring {
-    /// Maximum caches in a keyring.
     pub const CACHES_MAX: usize = 1024;
 
-    /// Creates an empty keyring.
     pub fn new(cluster: ClusterId) -> Self {
         Self {
             cluster,
@@ -41,7 +39,6 @@ impl Keyring {
         true
     }
 
-    /// The newest key of a cache.
     pub fn newest(&self, cache: CacheId) -> Option<&EpochKey> {
         self.keys.get(&cache)
     }
@@ -86,10 +83,8 @@ impl RecordUnsealer for Keyring {
     }
 }
 
-/// Why a record was not sealed.
 #[derive(Debug, Error)]
 pub enum SealRecordError {
-    /// This node was not given the key of the cache.
     #[error("no key of cache {0}")]
     NoKey(CacheId),
     /// The record has no wire form.

@@ -15,7 +15,6 @@ pub struct ProviderTaskId(pub(super) u64);
 /// This node's copy of an object.
 #[derive(Clone, Debug)]
 pub struct LocalCopy {
-    /// The object's chunk layout.
     pub layout: Arc<NarLayout>,
     /// The stored sections. If there are none, send [`ProviderEvent::Absent`] instead.
     pub have: HeldSections,
@@ -36,7 +35,6 @@ pub struct DeltaOffer {
     pub region: BaseRegion,
 }
 
-/// An input to a provider.
 #[derive(Clone, Debug)]
 pub enum ProviderEvent {
     /// A peer sent a message of the wire protocol. Responses are ignored, since they belong to this node's downloads.
@@ -87,7 +85,6 @@ pub enum ProviderEvent {
     Tick,
 }
 
-/// An output of a provider.
 #[derive(Clone, Debug)]
 pub enum ProviderAction {
     /// Look up an object and check that the peer may read it. The caller must report a result.
@@ -108,12 +105,10 @@ pub enum ProviderAction {
     Send { peer: NodeId, frame: Frame },
 }
 
-/// How busy a provider is.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ProviderStats {
     /// Peers being served.
     pub slots: usize,
-    /// Open requests.
     pub requests: usize,
     /// Requests refused as busy since the start.
     pub refused: u64,

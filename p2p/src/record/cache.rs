@@ -185,11 +185,8 @@ impl Statement for CacheConfig {
 /// Gives a member one of a cache's keys, and with it a right. The grant with the highest epoch counts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct KeyGrant {
-    /// The cache.
     pub cache: CacheId,
-    /// The recipient.
     pub node: NodeId,
-    /// The granted right.
     pub right: CacheRight,
     /// The number of the key. It grows each time that the key is rotated.
     pub epoch: u32,
@@ -197,12 +194,10 @@ pub struct KeyGrant {
     pub sealed: Vec<u8>,
 }
 
-/// The right given by a grant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum CacheRight {
     /// To read a private cache.
     Read,
-    /// To sign for a cache.
     Sign,
     /// To own a cache, and to read it if it is private. It [backs up](crate::private::put_into_escrow) the owner key.
     Own,

@@ -34,7 +34,6 @@ impl CacheConfig {
         }
     }
 
-    /// Whether `key` is a key of the cache, or was.
     pub fn has_had_key(&self, key: &PublicKey) -> bool {
         self.public_keys.contains(key) || self.period(key_tag(key)).is_some()
     }

@@ -10,7 +10,6 @@ use attic_store::{NarInfo, PathInfo};
 use crate::record::{PathPart, PathRecord, RECORD_LEN_MAX, RawRecord, Record, RecordError, kind};
 
 impl PathPart {
-    /// Most parts of one path.
     pub(crate) const COUNT_MAX: usize = PathRecord::LEN_MAX.div_ceil(PART_LEN);
 }
 

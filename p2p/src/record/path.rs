@@ -59,7 +59,6 @@ pub enum OriginalPush {
 }
 
 impl PathRecord {
-    /// Maximum length of `renews`.
     pub const RENEWS_MAX: usize = 64;
 
     /// The time of the push. For a record of an older release it is the time of the last use, which is no earlier.

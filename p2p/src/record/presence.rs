@@ -11,7 +11,6 @@ pub struct MemberPresence {
     pub at: UnixTime,
     /// Whether the member is short-lived, like a CI job's node, and so does not promise to keep any path.
     pub is_temporary: bool,
-    /// What its program can do.
     pub abilities: MemberAbilities,
     /// Which copies it takes.
     pub policy: CopyPolicy,
@@ -103,7 +102,6 @@ impl MemberAbilities {
     /// It refuses an id whose log was dropped, so that a machine which returns with one takes a new id.
     pub const REFUSES_FORGOTTEN: MemberAbilities = MemberAbilities(1 << 10);
 
-    /// The abilities of this program.
     pub const CURRENT: MemberAbilities = MemberAbilities(
         MemberAbilities::ATTACHMENTS.0
             | MemberAbilities::STORE_PATHS.0
@@ -114,12 +112,10 @@ impl MemberAbilities {
             | MemberAbilities::REFUSES_FORGOTTEN.0,
     );
 
-    /// The union of these abilities and `more`.
     pub fn with(self, more: Self) -> Self {
         Self(self.0 | more.0)
     }
 
-    /// Whether all of `required` are among these abilities.
     pub fn contains(self, required: Self) -> bool {
         self.0 & required.0 == required.0
     }

@@ -9,20 +9,16 @@ use crate::record::path::WireSignature;
 /// signatures are valid.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SignatureNotes {
-    /// The cache.
     pub cache: CacheId,
     /// The names of keys that have expired. No path of the cache is served with their signatures.
     pub ended_keys: Vec<String>,
-    /// The paths.
     pub paths: Vec<AddedPathSignatures>,
 }
 
 /// Signatures for one path. They replace its author's earlier note.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AddedPathSignatures {
-    /// The path's hash part.
     pub hash: StorePathHash,
-    /// Signatures by keys of the cache.
     pub signatures: Vec<Signature>,
 }
 

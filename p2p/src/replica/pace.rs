@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use crate::reconcile::{GROUPS, RANGES_MAX};
 
-/// The measured speed of one peer's responses.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PeerSpeed {
     /// Segments per request, at least one.

@@ -112,7 +112,6 @@ pub(super) struct FetchTarget {
     pub(super) kind: FetchKind,
 }
 
-/// Which segments of a [`FetchTarget`] to fetch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum FetchKind {
     /// The ones that follow this node's last.

@@ -12,7 +12,6 @@ use crate::time::UnixMillis;
 pub struct RepairStats {
     /// Segments that are known to be damaged now.
     pub damaged: usize,
-    /// Segments repaired.
     pub repaired: u64,
     /// Completed verifications of all logs.
     pub verified: u64,
@@ -28,7 +27,6 @@ pub struct RepairStats {
 pub(super) struct RepairState {
     /// When shards are compared next; `None` until the repair runs for the first time.
     pub(super) compare_at: Option<UnixMillis>,
-    /// The next shard to compare.
     pub(super) shard: u8,
     /// When the logs are verified next.
     pub(super) verify_at: Option<UnixMillis>,

@@ -44,7 +44,6 @@ pub trait AdmissionGate: Send + Sync + 'static {
     }
 }
 
-/// A listener's response to a dialer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GateResponse {
     /// Sent in any case, at most [`GATE_MESSAGE_LEN_MAX`] bytes.
@@ -64,7 +63,6 @@ impl RefusalReason {
     /// Maximum length. Longer text is truncated.
     pub const LEN_MAX: usize = 512;
 
-    /// A refusal for `reason`.
     pub fn new(reason: impl Display) -> Self {
         let text = reason.to_string().replace(char::is_control, "");
         let fits = |(at, c): &(usize, char)| at + c.len_utf8() <= Self::LEN_MAX;

@@ -245,7 +245,6 @@ async fn receive<C: AsyncRead + Unpin>(channel: &mut C) -> Result<Vec<u8>, Upgra
     Ok(message)
 }
 
-/// Why a connection was not upgraded.
 #[derive(Debug, Error)]
 pub(crate) enum UpgradeError {
     /// Either side refused an outbound connection.

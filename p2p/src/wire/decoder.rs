@@ -22,12 +22,10 @@ pub struct WireDecoder {
 }
 
 impl WireDecoder {
-    /// A decoder at the beginning of a stream.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Takes the next bytes of the stream.
     pub fn feed(&mut self, bytes: &[u8]) {
         if self.failure.is_some() {
             return;

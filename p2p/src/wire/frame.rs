@@ -17,15 +17,11 @@ pub const PROTOCOL: u16 = 1;
 pub const HEADER_LEN: usize = 10;
 /// The longest payload of any frame, known or not.
 pub const PAYLOAD_LEN_MAX: usize = (1 << 20) + 64;
-/// The most ranges of one [`Frame::Get`].
 pub const RANGES_MAX: usize = 64;
 /// The most regions of one [`DeltaBaseOffer`].
 pub const REGIONS_MAX: usize = 1024;
-/// The most objects of one [`Frame::GetMany`].
 pub const OBJECTS_MAX: usize = 256;
-/// The most sections of one [`Frame::HaveDelta`].
 pub const DELTA_MAX: usize = 1024;
-/// The most nodes of one [`Frame::Others`].
 pub const OTHERS_MAX: usize = 64;
 /// The longest part of a manifest in one [`Frame::Manifest`].
 pub const MANIFEST_PART_LEN_MAX: usize = 1 << 20;
@@ -37,9 +33,7 @@ pub type RequestNumber = u32;
 /// The subject of a request: one NAR of a cache, with a specific chunking.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ChunkedNarId {
-    /// The NAR.
     pub nar: NarHash,
-    /// The NAR's chunking.
     pub manifest: ManifestId,
     /// The cache that the request is for. Older versions omit it.
     pub cache: Option<CacheId>,
@@ -48,9 +42,7 @@ pub struct ChunkedNarId {
 /// Identifies the base of a delta, which is an older NAR of the request's cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct DeltaBaseName {
-    /// Its store path.
     pub path: StorePathHash,
-    /// Its NAR.
     pub nar: NarHash,
 }
 
@@ -72,16 +64,13 @@ pub struct StreamHello {
     pub capabilities: u32,
     /// Bytes of [`Frame::Data`] the sender is ready to take before it gives credit.
     pub window: u32,
-    /// The cluster the sender is in.
     pub cluster: ClusterId,
 }
 
-/// Which sections of an object a node has.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum HeldSections {
     /// No sections, and the node is not fetching.
     Nothing,
-    /// All sections.
     Complete,
     /// Some sections; more will follow.
     Partial(SectionSet),
@@ -90,22 +79,18 @@ pub enum HeldSections {
 /// A run of chunks of one object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ChunkRange {
-    /// Index of the first chunk.
     pub first: u32,
     /// Number of chunks. Not zero, and `first + count` does not overflow.
     pub count: u32,
 }
 
-/// The priority of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum RequestPriority {
-    /// A client is waiting.
     Client,
     /// Replication.
     Background,
 }
 
-/// Why a request failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RequestErrorCode {
     /// Its deadline passed.
@@ -120,7 +105,6 @@ pub enum RequestErrorCode {
     Other(u16),
 }
 
-/// One frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Frame {
     /// The sender's version and window.
@@ -215,7 +199,6 @@ pub enum Frame {
         /// The additional bytes.
         bytes: u32,
     },
-    /// Requests an encoded manifest.
     ManifestQuery {
         req: RequestNumber,
         object: ChunkedNarId,
@@ -238,7 +221,6 @@ pub enum FrameDecodeError {
     /// A payload longer than its type allows.
     #[error("frame of type {0} with {1} bytes of payload")]
     Length(u8, u32),
-    /// A payload that is invalid for its type.
     #[error("malformed frame of type {0}")]
     Malformed(u8),
 }
@@ -288,7 +270,6 @@ pub(super) mod kind {
     pub(crate) const INTENT: u8 = 19;
 }
 
-/// Type, flags and request number of a frame.
 pub(super) type FrameHeader = (u8, u8, RequestNumber);
 
 /// Flag of [`Frame::Data`] and [`Frame::Delta`].

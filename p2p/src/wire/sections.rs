@@ -35,7 +35,6 @@ pub enum LayoutError {
     /// No chunk at all, or one of no bytes.
     #[error("empty chunk")]
     Empty,
-    /// More chunks than [`CHUNKS_MAX`].
     #[error("more than {CHUNKS_MAX} chunks")]
     Chunks,
 }
@@ -80,7 +79,6 @@ impl NarLayout {
         })
     }
 
-    /// The layout of the NAR that a manifest describes.
     pub fn from_manifest(manifest: &Manifest) -> Result<Self, LayoutError> {
         Self::new(manifest.chunks().iter().map(|entry| entry.frame_len))
     }
@@ -114,12 +112,10 @@ impl NarLayout {
         chunks.iter().map(|chunk| self.chunk_len(*chunk)).sum()
     }
 
-    /// The section of a chunk.
     pub fn section_of(&self, chunk: u32) -> u32 {
         self.sections[chunk as usize]
     }
 
-    /// The chunks of a section.
     pub fn chunks_of(&self, section: u32) -> Range<u32> {
         self.first_chunks[section as usize]..self.first_chunks[section as usize + 1]
     }
@@ -136,7 +132,6 @@ pub struct SectionSet {
 }
 
 impl SectionSet {
-    /// An empty set over `len` sections.
     pub fn empty(len: u32) -> Self {
         Self {
             words: vec![0; len.div_ceil(WORD) as usize],
@@ -145,7 +140,6 @@ impl SectionSet {
         }
     }
 
-    /// All of `len` sections.
     pub fn full(len: u32) -> Self {
         let mut set = Self::empty(len);
         for section in 0..len {
@@ -159,17 +153,14 @@ impl SectionSet {
         self.len
     }
 
-    /// The number of members.
     pub fn count(&self) -> u32 {
         self.count
     }
 
-    /// Whether the set has no members.
     pub fn is_empty(&self) -> bool {
         self.count == 0
     }
 
-    /// Whether all sections are members.
     pub fn is_full(&self) -> bool {
         self.count == self.len
     }

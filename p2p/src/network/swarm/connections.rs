@@ -310,7 +310,6 @@ impl SwarmTask<'_> {
     }
 }
 
-/// Maximum listen addresses accepted from a peer.
 const LISTEN_ADDRESSES_MAX: usize = 16;
 /// How long a peer may be rerouted. Its waiting requests have timed out by then.
 const REROUTING_MAX: Duration = REQUEST_DEADLINE;

@@ -20,7 +20,6 @@ pub(crate) enum PeerActivity {
     Connection,
 }
 
-/// The result of a rate limit check.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RateLimitDecision {
     Allow,
