@@ -2,12 +2,9 @@
 
 use std::time::Duration;
 
-/// The shortest and the longest pause.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Backoff {
-    /// The pause after the first failure.
     pub first: Duration,
-    /// No pause is longer.
     pub max: Duration,
 }
 

@@ -29,7 +29,6 @@ pub struct BreakerPolicy {
 }
 
 impl CircuitBreaker {
-    /// A closed breaker.
     pub fn new(policy: BreakerPolicy) -> Self {
         Self {
             policy,

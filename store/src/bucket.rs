@@ -29,7 +29,6 @@ mod index;
 
 pub use index::BucketIndex;
 
-/// The future returned by a bucket operation.
 pub type BucketFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T, BucketError>> + Send + 'a>>;
 
 /// Objects under one prefix of one bucket.
@@ -86,7 +85,6 @@ pub trait Bucket: Send + Sync {
     /// Request counters since startup.
     fn counters(&self) -> BucketCounters;
 
-    /// The server's health.
     fn health(&self) -> BucketHealth;
 }
 
@@ -110,7 +108,6 @@ pub async fn for_each_object(
     }
 }
 
-/// One page of a bucket's listing.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ListPage {
     /// Objects by ascending key.
@@ -119,7 +116,6 @@ pub struct ListPage {
     pub is_last: bool,
 }
 
-/// An entry of a listing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ListedObject {
     /// The key, relative to the bucket's prefix. Keys from other programs may violate [`is_key`].
@@ -130,23 +126,17 @@ pub struct ListedObject {
     pub modified: SystemTime,
 }
 
-/// The kind of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum BucketOp {
-    /// Writes an object.
     Put,
-    /// Reads all or part of an object.
     Get,
     /// Reads an object's length.
     Head,
-    /// Reads a page of a listing.
     List,
-    /// Deletes an object.
     Delete,
 }
 
 impl BucketOp {
-    /// All operations.
     pub const ALL: [BucketOp; 5] = [Self::Put, Self::Get, Self::Head, Self::List, Self::Delete];
 
     fn is_write(self) -> bool {
@@ -178,20 +168,15 @@ impl fmt::Display for BucketOp {
 /// Request counters since startup, by operation.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BucketCounters {
-    /// Counters for [`Bucket::put`].
     pub put: OperationCounters,
     /// Counters for [`Bucket::get`] and [`Bucket::get_range`].
     pub get: OperationCounters,
-    /// Counters for [`Bucket::head`].
     pub head: OperationCounters,
-    /// Counters for [`Bucket::list`].
     pub list: OperationCounters,
-    /// Counters for [`Bucket::delete`].
     pub delete: OperationCounters,
 }
 
 impl BucketCounters {
-    /// The counters for `operation`.
     pub fn for_operation(&self, operation: BucketOp) -> &OperationCounters {
         match operation {
             BucketOp::Put => &self.put,
@@ -213,14 +198,12 @@ impl BucketCounters {
     }
 }
 
-/// Request counters for one operation.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct OperationCounters {
     /// Requests sent, including retries.
     pub requests: u64,
     /// Bytes of objects written or read.
     pub bytes: u64,
-    /// Retries sent.
     pub retries: u64,
     /// Failed operations. A missing object does not count.
     pub failures: u64,
@@ -228,10 +211,8 @@ pub struct OperationCounters {
     pub throttled: u64,
 }
 
-/// The health of a bucket's server.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BucketHealth {
-    /// The last error message.
     pub last_error: Option<String>,
     /// Start of the current run of failures. Reset by a success or an object-specific error.
     pub failing_since: Option<SystemTime>,
@@ -270,7 +251,6 @@ impl BucketHealth {
 /// A bucket operation failed. Messages never contain credentials.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub enum BucketError {
-    /// There is no such object.
     #[error("no object {key}")]
     NotFound { key: String },
     /// The object was moved to cold storage, where nothing can be read.
@@ -294,10 +274,8 @@ pub enum BucketError {
         /// The server's error message.
         reason: String,
     },
-    /// The bucket is in another region than the one that requests are signed for.
     #[error("bucket {bucket} is in the region {region}; set `region` to that")]
     WrongRegion { bucket: String, region: String },
-    /// The server has no bucket of that name.
     #[error("there is no bucket {bucket}")]
     NoBucket { bucket: String },
     /// The clocks of this machine and of the server are too far apart for signatures.
@@ -322,16 +300,13 @@ pub enum BucketError {
         key: String,
         reason: String,
     },
-    /// An object is shorter than expected.
     #[error("object {key} ends at {len} bytes, wanted {wanted}")]
     Truncated {
         key: String,
-        /// Its length in bytes.
         len: u64,
         /// The end of the requested range, in bytes.
         wanted: u64,
     },
-    /// The server's response is inconsistent.
     #[error("bucket answers {operation} {key} with a contradiction: {reason}")]
     InvalidResponse {
         operation: BucketOp,

@@ -8,7 +8,6 @@ use crate::text_form::ParseError;
 /// The contents of `nix-cache-info`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NixCacheInfo {
-    /// The store directory its paths belong to.
     pub store_dir: StoreDir,
     /// Whether clients may query paths in bulk.
     pub want_mass_query: bool,

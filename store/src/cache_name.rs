@@ -16,7 +16,6 @@ impl CacheName {
     /// Maximum length in bytes (names are ASCII).
     pub const LEN_MAX: usize = 50;
 
-    /// The name's text.
     pub fn as_str(&self) -> &str {
         &self.0
     }

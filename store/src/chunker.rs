@@ -49,7 +49,6 @@ pub struct Chunker {
 }
 
 impl Chunker {
-    /// A chunker at the start of a stream.
     pub fn new(params: ChunkerParams) -> Self {
         Self {
             params,

@@ -33,11 +33,10 @@ use crate::store_path::StorePathHash;
 
 mod live; // Marks live data in a compact set.
 mod packs; // Condemns and rewrites packs.
-mod throttle; // Slows rewriting down.
+mod throttle;
 
 pub(crate) use live::LiveHashSet;
 
-/// Options for a collection.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct CollectionOptions {
     /// Only report what would be done.
@@ -59,13 +58,10 @@ pub struct CollectReport {
     pub rewritten_packs: u64,
     /// Packs left alone because a download, or a very large upload, uses them.
     pub leased_packs: u64,
-    /// Bytes copied from rewritten packs.
     pub copied_bytes: u64,
     /// Bytes of disk freed, copies subtracted.
     pub freed_bytes: u64,
-    /// Bytes of packs before.
     pub bytes_before: u64,
-    /// Bytes of packs after.
     pub bytes_after: u64,
 }
 
@@ -129,7 +125,6 @@ impl Store {
         self.inner.remove_evicted(cache, hashes)
     }
 
-    /// Runs `work` with eviction and expiry blocked.
     pub fn with_eviction_blocked<T>(&self, work: impl FnOnce() -> T) -> T {
         let _shared = self.inner.publishing.read();
         work()

@@ -18,9 +18,7 @@ pub const REGION_LEN_MAX: u32 = 768 << 10;
 /// A byte range of the base's uncompressed NAR, against which one delta is made.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BaseRegion {
-    /// The first byte.
     pub offset: u64,
-    /// The number of bytes.
     pub len: u32,
 }
 

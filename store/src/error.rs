@@ -14,7 +14,6 @@ use crate::store_path::StorePath;
 
 pub(crate) type Result<T, E = StoreError> = std::result::Result<T, E>;
 
-/// A store operation failed.
 #[derive(Debug, Error)]
 pub enum StoreError {
     /// The disk, a quota or the size cap leaves no space. Nothing was changed; reads still work.
@@ -24,7 +23,6 @@ pub enum StoreError {
         what: String,
         /// The size cap in bytes, if the cap is the cause.
         cap: Option<u64>,
-        /// The system's error, if there is one.
         source: Option<io::Error>,
     },
     /// The path being published refers to a recently evicted path. Nothing was changed.
@@ -32,24 +30,17 @@ pub enum StoreError {
         "{path} refers to {reference}, which was evicted to stay below the size cap of {cap} bytes"
     )]
     ReferenceEvicted {
-        /// The path being published.
         path: StorePath,
-        /// The evicted reference.
         reference: StorePath,
-        /// The size cap in bytes.
         cap: u64,
     },
-    /// Another process has the store open.
     #[error("store {0} is in use by another process")]
     Locked(PathBuf),
     /// A file could not be read or written.
     #[error("{action} {path}")]
     Io {
-        /// The failed action.
         action: &'static str,
-        /// The file or directory.
         path: PathBuf,
-        /// The cause.
         source: io::Error,
     },
     /// The chunk locator table failed; it can be rebuilt from the packs.
@@ -67,11 +58,8 @@ pub enum StoreError {
     /// The store directory is of a version this program does not know.
     #[error("store {path} has format {found}, this program reads {known}")]
     Format {
-        /// The store directory.
         path: PathBuf,
-        /// The version found.
         found: String,
-        /// The supported version.
         known: &'static str,
     },
     /// A stored chunk is gone or damaged. The bad copy is no longer used, and pushing the path again heals it.
@@ -156,13 +144,11 @@ pub(crate) fn is_disk_full(error: &io::Error) -> bool {
 /// A NAR, frame or chunk list could not be imported.
 #[derive(Debug, Error)]
 pub enum ImportError {
-    /// The bytes are not a NAR.
     #[error("not a valid NAR")]
     Nar(#[from] NarError),
     /// The NAR exceeds the store's size limit.
     #[error("NAR is larger than {0} bytes")]
     TooLarge(u64),
-    /// The source failed before the NAR was complete.
     #[error("read NAR")]
     Source(#[source] io::Error),
     /// A frame is damaged or does not match its declared length.
@@ -170,7 +156,6 @@ pub enum ImportError {
     Frame {
         /// The chunk it was sent for.
         id: ChunkId,
-        /// The cause.
         source: FrameError,
     },
     /// A frame's contents do not match the chunk id it was sent with.
@@ -182,7 +167,6 @@ pub enum ImportError {
     /// The NAR has too many chunks.
     #[error("manifest")]
     Manifest(#[from] ManifestError),
-    /// The store failed.
     #[error(transparent)]
     Store(#[from] StoreError),
 }

@@ -34,16 +34,13 @@ impl FrameCodec {
     }
 }
 
-/// An invalid frame or chunk length.
 #[derive(Debug, Error, PartialEq, Eq)]
 pub enum FrameError {
     /// The chunk is empty or longer than [`CHUNK_LEN_MAX`].
     #[error("chunk of {0} bytes, allowed are 1 to {CHUNK_LEN_MAX}")]
     ChunkLen(usize),
-    /// The frame is longer than any frame of a chunk of this length.
     #[error("frame of {frame_len} bytes for a chunk of {raw_len} bytes")]
     FrameLen {
-        /// Bytes of the frame.
         frame_len: usize,
         /// Bytes of the chunk it claims to hold.
         raw_len: usize,
@@ -87,7 +84,6 @@ impl FrameEncoder {
         }
     }
 
-    /// The frame of one chunk.
     pub fn encode(&mut self, chunk: &[u8]) -> Result<Vec<u8>, FrameError> {
         check_chunk_len(chunk.len())?;
         Ok(self.compress(chunk).unwrap_or_else(|| {
@@ -129,7 +125,6 @@ pub struct FrameDecoder {
 }
 
 impl FrameDecoder {
-    /// A decoder for every known codec.
     pub fn new() -> Self {
         Self::default()
     }

@@ -7,11 +7,9 @@ use crate::store_path::StorePathHash;
 /// The decision of the [eviction guard](crate::Store::set_eviction_guard) for a path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EvictDecision {
-    /// The path may be evicted.
     Granted,
     /// The path can be evicted if a slow check succeeds, such as a search for its copy in the cluster's S3 bucket.
     Unconfirmed,
-    /// The path must stay.
     Refused,
 }
 

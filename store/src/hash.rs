@@ -23,7 +23,6 @@ macro_rules! sha256_newtype {
         pub struct $name([u8; 32]);
 
         impl $name {
-            /// Hash of `data`.
             pub fn of(data: &[u8]) -> Self {
                 Self(Sha256::of(data))
             }
@@ -88,7 +87,6 @@ sha256_newtype! {
 pub struct ChunkId([u8; 32]);
 
 impl ChunkId {
-    /// Id of the chunk `data`.
     pub fn of(data: &[u8]) -> Self {
         Self(*blake3::hash(data).as_bytes())
     }
@@ -113,7 +111,6 @@ byte_accessors!(ChunkId, 32);
 debug_as_display!(ChunkId);
 serde_as_text_or_bytes!(ChunkId, 32);
 
-/// An invalid hash string.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("hash {0}")]
 pub struct HashError(String);

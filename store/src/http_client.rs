@@ -32,7 +32,6 @@ pub struct HttpClient<B> {
     response_timeout: Duration,
 }
 
-/// Options of an [`HttpClient`]. The default is HTTP/1.1 without limits.
 #[derive(Clone, Debug, Default)]
 pub struct HttpClientOptions {
     /// Time to open a TCP connection.
@@ -43,7 +42,6 @@ pub struct HttpClientOptions {
     pub idle_connections_max: Option<usize>,
     /// Whether HTTP/2 is offered over TLS, so that all requests to a host share one connection.
     pub http2: bool,
-    /// The proxies to go through.
     pub proxies: ProxySettings,
     /// Whether connections fail once their local IP address is gone. Otherwise, after a change of network, requests
     /// would be sent on dead pooled connections.

@@ -31,12 +31,10 @@ use crate::store::inner::{COPIES_MAX, StoreInner};
 
 mod verified;
 
-/// A NAR that is in the store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ImportedNar {
     /// SHA-256 of the NAR.
     pub nar_hash: NarHash,
-    /// Bytes of the NAR.
     pub nar_size: u64,
     /// SHA-256 of its `.nar.zst`.
     pub file_hash: FileHash,
@@ -48,10 +46,8 @@ pub struct ImportedNar {
     pub new_bytes: u64,
 }
 
-/// The outcome of [`Store::assemble`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AssembleResult {
-    /// The NAR is imported.
     Done(ImportedNar),
     /// These positions of the chunk list are not in the store, or damaged. Nothing was stored.
     Missing(Vec<u32>),

@@ -7,7 +7,7 @@
 //! is [marked](StoreIndex::mark_applied) after its rows are applied, so recovery can skip every marked pack.
 
 mod families; // Lists the newest versions of each package.
-mod keys; // Builds the byte keys.
+mod keys;
 mod panics; // Turns sled's panics into errors.
 mod reserve; // Preallocates disk space for sled.
 mod seal; // Detects changes to the closed files.
@@ -47,13 +47,11 @@ use summary::{CacheSummary, CacheSummaryTable, PathWithFileSize};
 /// The index's row for a stored NAR: its sizes, and the location of its manifest.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NarRow {
-    /// Bytes of the NAR.
     pub nar_size: u64,
     /// SHA-256 of its `.nar.zst`.
     pub file_hash: FileHash,
     /// Bytes of its `.nar.zst`.
     pub file_size: u64,
-    /// The number of its chunks.
     pub chunks: u32,
     /// When it was imported, in seconds since 1970.
     pub imported_at: u64,
@@ -119,7 +117,6 @@ struct NumberedRow<T> {
 pub(crate) struct StoreIndex {
     db: Db,
     paths: Tree,
-    /// Secondary index of `paths` by cache and NAR.
     paths_by_nar: Tree,
     nars: Tree,
     blobs: Tree,

@@ -27,13 +27,11 @@ pub struct Lease {
 #[derive(Debug)]
 struct LeaseInner {
     table: Arc<LeaseTable>,
-    /// The lease's key in the table.
     number: u64,
     pinned: Mutex<BTreeSet<PackId>>,
     nars: Mutex<BTreeSet<NarHash>>,
 }
 
-/// A store's leases and condemned packs.
 #[derive(Debug, Default)]
 pub(crate) struct LeaseTable {
     state: Mutex<LeaseTableState>,

@@ -60,77 +60,77 @@
 //! - *zstd 2*. Level 3 stores 2.7 % less for 60 % more CPU. Attic's default (level 8, 64 KiB chunks)
 //!   stores L1 in 669 MB.
 
-pub mod atomic_file; // Replaces files atomically.
-mod backoff; // Computes pauses that double.
+pub mod atomic_file;
+mod backoff;
 pub mod breaker; // Pauses requests to a failing server.
 #[cfg(feature = "backends")]
-pub mod bucket; // Accesses S3 buckets.
-pub mod cache_info; // Parses `nix-cache-info`.
-pub mod cache_name; // Validates the names of caches.
-pub mod chunker; // Cuts NARs into chunks.
-pub mod clock_offset; // Prints the difference between two clocks.
+pub mod bucket;
+pub mod cache_info;
+pub mod cache_name;
+pub mod chunker;
+pub mod clock_offset;
 pub mod delta; // Compresses a part of a NAR against an older version.
-pub mod derivation; // Parses derivations.
+pub mod derivation;
 pub mod frame; // Compresses chunks.
-pub mod hash; // Defines the hash types.
+pub mod hash;
 #[cfg(feature = "backends")]
-pub mod http_client; // Sends HTTP requests.
+pub mod http_client;
 pub mod liveness; // Decides which paths may be removed.
 #[cfg(feature = "sockets")]
 pub mod local_addresses; // Detects the loss of a local IP address.
-pub mod manifest; // Encodes manifests.
-pub mod nar; // Parses and writes NARs.
-pub mod narinfo; // Parses and prints narinfos.
-pub mod nix_store_reader; // Defines the interface to a Nix store.
-pub mod nix_wire; // Encodes the values of Nix's daemon protocol.
-pub mod nixbase32; // Encodes Nix's base 32.
-pub mod pack_id; // Names packs.
+pub mod manifest;
+pub mod nar;
+pub mod narinfo;
+pub mod nix_store_reader;
+pub mod nix_wire;
+pub mod nixbase32;
+pub mod pack_id;
 pub mod pusher; // Records who pushed a path first.
-pub mod record; // Encodes records.
-pub mod references; // Finds closures and referrers.
+pub mod record;
+pub mod references;
 #[cfg(feature = "testing")]
 pub mod seed; // Makes the random numbers of tests repeatable.
-mod sha256; // Computes SHA-256.
-pub mod signature; // Signs and verifies paths.
+mod sha256;
+pub mod signature;
 pub mod split_mix; // Generates pseudo-random numbers.
-pub mod store_path; // Parses store paths.
-pub mod topological; // Sorts paths after their references.
+pub mod store_path;
+pub mod topological;
 
-mod base64; // Decodes canonical base64.
-mod cap_thresholds; // Defines the fill levels of the size cap.
+mod base64;
+mod cap_thresholds;
 mod fields; // Reads little-endian fields.
-mod text_form; // Has macros for types with a text form.
+mod text_form;
 
 #[cfg(feature = "backends")]
-mod collect; // Collects garbage and evicts paths.
+mod collect;
 #[cfg(feature = "backends")]
-mod error; // Defines the errors of the store.
+mod error;
 #[cfg(feature = "backends")]
-mod evicted; // Remembers recently evicted paths.
+mod evicted;
 #[cfg(feature = "backends")]
 mod guard; // Lets the caller protect paths from eviction.
 #[cfg(feature = "backends")]
-mod import; // Stores NARs.
+mod import;
 #[cfg(feature = "backends")]
-mod index; // Indexes the metadata in a database.
+mod index;
 #[cfg(feature = "backends")]
 mod lease; // Protects data in use from collection.
 #[cfg(feature = "backends")]
 mod locator; // Maps chunks to their positions in packs.
 #[cfg(feature = "backends")]
-mod lock; // Wraps the standard locks.
+mod lock;
 #[cfg(feature = "backends")]
-mod pack; // Reads and writes one pack.
+mod pack;
 #[cfg(feature = "backends")]
-mod pack_set; // Tracks the folder of packs.
+mod pack_set;
 #[cfg(feature = "backends")]
 mod pool; // Hashes and compresses on threads.
 #[cfg(feature = "backends")]
-mod reader; // Reads stored NARs.
+mod reader;
 #[cfg(feature = "backends")]
-mod store; // Opens the on-disk store, and has most of its API.
+mod store;
 #[cfg(feature = "backends")]
-mod verify; // Checks a whole store.
+mod verify;
 
 pub use backoff::Backoff;
 pub use cache_info::NixCacheInfo;

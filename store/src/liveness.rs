@@ -11,7 +11,6 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use crate::store_path::StorePathHash;
 use crate::topological::references_first;
 
-/// A path considered for eviction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EvictionCandidate {
     /// The path's references; may include itself.

@@ -37,14 +37,10 @@ use crate::hash::{ChunkId, FileHash, NarHash};
 /// The most chunks a NAR can have: 256 GiB at the average chunk length.
 pub const CHUNKS_MAX: usize = 1 << 21;
 
-/// One chunk of a NAR, as a manifest names it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ManifestEntry {
-    /// The chunk's content address.
     pub id: ChunkId,
-    /// Bytes of the chunk.
     pub raw_len: u32,
-    /// Bytes of its frame.
     pub frame_len: u32,
     /// Checksum of its frame.
     pub frame_check: u64,
@@ -66,16 +62,13 @@ pub struct Manifest {
     listing: Vec<ManifestEntry>,
 }
 
-/// An invalid manifest.
 #[derive(Debug, Error, PartialEq, Eq)]
 pub enum ManifestError {
-    /// Not a manifest, or an unknown version.
     #[error("manifest of an unknown version")]
     Version,
     /// The encoded length does not match the entry counts.
     #[error("manifest of {0} bytes does not match its header")]
     Len(usize),
-    /// More chunks than [`CHUNKS_MAX`].
     #[error("manifest of {0} chunks, allowed are {CHUNKS_MAX}")]
     Chunks(usize),
     /// An entry's lengths are out of bounds for a frame.
@@ -119,7 +112,6 @@ impl Manifest {
         &self.nar_hash
     }
 
-    /// Bytes of the NAR.
     pub fn nar_size(&self) -> u64 {
         self.nar_size
     }

@@ -23,7 +23,7 @@ pub use crate::nar::grammar::{LISTING_LEN_MAX, NAME_LEN_MAX, TARGET_LEN_MAX};
 pub use crate::nar::listing::{NarListing, NoListingReason};
 pub use crate::nar::parser::{NarError, NarLimits, NarParser};
 
-mod encode; // Writes NARs.
+mod encode;
 mod grammar; // Has the rules that the writer and the parser share.
-mod listing; // Builds the JSON listing of a NAR's files.
-mod parser; // Validates NARs.
+mod listing;
+mod parser;

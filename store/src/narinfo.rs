@@ -108,7 +108,6 @@ impl NarInfo {
 /// The cache-independent properties of a store path.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PathInfo {
-    /// The path itself.
     pub path: StorePath,
     /// Hash of its plain NAR.
     pub nar_hash: NarHash,
@@ -118,7 +117,6 @@ pub struct PathInfo {
     pub references: BTreeSet<StorePath>,
     /// The derivation it was built from.
     pub deriver: Option<StorePath>,
-    /// The content address, if the path is content-addressed.
     pub ca: Option<ContentAddress>,
     /// Signatures; sorted if parsed or added with [`PathInfo::add_signature`].
     pub signatures: Vec<Signature>,
@@ -142,7 +140,6 @@ impl PathInfo {
         }
     }
 
-    /// The fingerprint that this path's signatures cover.
     pub fn fingerprint(&self, store_dir: &StoreDir) -> PathFingerprint {
         PathFingerprint::new(
             store_dir,
@@ -185,20 +182,16 @@ impl PathInfo {
 pub enum Compression {
     /// The plain NAR.
     None,
-    /// Zstandard.
     Zstd,
     /// LZMA2 in an xz container.
     Xz,
     /// bzip2, which is also what an absent `Compression` line means.
     Bzip2,
-    /// gzip.
     Gzip,
-    /// Brotli.
     Br,
 }
 
 impl Compression {
-    /// Every value.
     pub const ALL: [Self; 6] = [
         Self::None,
         Self::Zstd,
@@ -265,31 +258,25 @@ impl Unverified<NarInfo> {
     }
 }
 
-/// No trusted key signed this path.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{path} has no signature by a trusted key")]
 pub struct TrustError {
-    /// The path in question.
     pub path: StorePath,
 }
 
-/// Why a text is not a narinfo.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NarInfoError {
-    /// Longer than [`NarInfo::LEN_MAX`]; nothing was parsed.
     #[error("narinfo has {len} bytes, more than {max}", max = NarInfo::LEN_MAX)]
     TooLong {
         /// Bytes given.
         len: usize,
     },
-    /// A line is not `Name: value`.
     #[error("narinfo line {line}: {fault}")]
     Line {
         /// Number of the line, from 1.
         line: usize,
         fault: &'static str,
     },
-    /// A field's value is wrong.
     #[error("narinfo line {line}: {field}: {fault}")]
     Field {
         /// Number of the line, from 1.
@@ -297,7 +284,6 @@ pub enum NarInfoError {
         field: String,
         fault: String,
     },
-    /// A required field is not there.
     #[error("narinfo has no {field}")]
     Missing { field: &'static str },
 }

@@ -15,7 +15,6 @@ pub struct PathRegistration {
     pub at: Option<u64>,
 }
 
-/// A valid path of a Nix store.
 #[derive(Clone, Debug)]
 pub struct ValidPath {
     /// Metadata from Nix's database.
@@ -29,10 +28,8 @@ pub trait NixStoreReader {
     /// The store cannot be read.
     type Error;
 
-    /// The directory with which its paths begin.
     fn store_dir(&self) -> StoreDir;
 
-    /// The text of a derivation, if the store has it.
     fn derivation(&self, path: &StorePath) -> Option<String>;
 
     /// Where a path's files are in the file system.

@@ -24,7 +24,6 @@ impl<R: Read> NixWireReader<R> {
         }
     }
 
-    /// Reads a number.
     pub fn read_number(&mut self) -> io::Result<u64> {
         let mut bytes = [0; 8];
         self.source.read_exact(&mut bytes)?;
@@ -49,28 +48,23 @@ impl<R: Read> NixWireReader<R> {
         Ok(String::from_utf8_lossy(&bytes[..len as usize]).into_owned())
     }
 
-    /// Reads a list of texts.
     pub fn read_texts(&mut self) -> io::Result<Vec<String>> {
         (0..self.read_number()?).map(|_| self.read_text()).collect()
     }
 }
 
-/// Builds a message.
 #[derive(Clone, Debug, Default)]
 pub struct NixMessage {
-    /// The message so far.
     pub bytes: Vec<u8>,
 }
 
 impl NixMessage {
-    /// Appends a number.
     #[must_use]
     pub fn number(mut self, number: u64) -> Self {
         self.bytes.extend(number.to_le_bytes());
         self
     }
 
-    /// Appends a text.
     #[must_use]
     pub fn text(self, text: &str) -> Self {
         let mut bytes = self.number(text.len() as u64).bytes;
@@ -79,7 +73,6 @@ impl NixMessage {
         Self { bytes }
     }
 
-    /// Appends a list of texts.
     #[must_use]
     pub fn texts(self, texts: &[String]) -> Self {
         let message = self.number(texts.len() as u64);

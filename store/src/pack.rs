@@ -8,8 +8,8 @@
 //! little endian), salt (8), XXH3 of those 16 bytes, magic `ANPACKE\n`. Footer body: 48 bytes a record = key (32),
 //! offset, raw length, body length (4 each), kind (1), 3 zero bytes. Ids are random and never reused.
 
-pub(crate) mod scan; // Lists a pack's records.
-pub(crate) mod writer; // Appends records and seals a pack.
+pub(crate) mod scan;
+pub(crate) mod writer;
 
 use std::fs::File;
 use std::io;

@@ -234,7 +234,6 @@ impl PackDirectory {
         Ok(())
     }
 
-    /// Makes the deletion of a pack durable.
     pub(crate) fn sync_removal(&self, id: PackId) -> Result<()> {
         let path = pack_path(&self.root, id);
         sync_parent(&path).context("sync the folder of", &path)

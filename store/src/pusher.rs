@@ -42,12 +42,10 @@ impl FirstPushers {
         self.0.first()
     }
 
-    /// Whether the origin is unknown.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Whether this member is among them.
     pub fn contains(&self, node: &[u8; 32]) -> bool {
         self.iter().any(|pusher| pusher.node == *node)
     }

@@ -94,7 +94,6 @@ impl Store {
 }
 
 impl NarReader {
-    /// The NAR's manifest.
     pub fn manifest(&self) -> &Manifest {
         &self.nar.manifest
     }

@@ -39,7 +39,6 @@ pub const HEADER_LEN: usize = 64;
 /// Maximum record body length in bytes. Fits the manifest of a NAR with the maximum chunk count.
 pub const BODY_LEN_MAX: usize = 128 << 20;
 
-/// The type of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum RecordKind {
@@ -54,7 +53,6 @@ pub enum RecordKind {
 }
 
 impl RecordKind {
-    /// Decodes a stored kind byte. `None` if unknown.
     pub fn from_byte(byte: u8) -> Option<Self> {
         let kinds = [Self::Chunk, Self::Manifest, Self::MetadataRow, Self::Footer];
         kinds.into_iter().find(|kind| *kind as u8 == byte)
@@ -87,20 +85,17 @@ impl std::fmt::Debug for PackSalt {
 /// The fixed-size header that precedes each record's body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RecordHeader {
-    /// The type of the body.
     pub kind: RecordKind,
     /// Chunk id, NarHash, or zero.
     pub key: [u8; 32],
     /// Bytes of the chunk, or of the body.
     pub raw_len: u32,
-    /// Bytes of the body.
     pub body_len: u32,
     /// The [checksum](crate::frame::checksum) of the body.
     pub body_check: u64,
 }
 
 impl RecordHeader {
-    /// The header of a body.
     pub fn new(kind: RecordKind, key: [u8; 32], raw_len: u32, body: &[u8]) -> Self {
         Self {
             kind,
@@ -111,7 +106,6 @@ impl RecordHeader {
         }
     }
 
-    /// Bytes of header and body together.
     pub fn record_len(&self) -> u64 {
         HEADER_LEN as u64 + u64::from(self.body_len)
     }
@@ -160,7 +154,6 @@ pub struct ImportedManifest<'a> {
 }
 
 impl<'a> ImportedManifest<'a> {
-    /// The body's bytes.
     pub fn encode(&self) -> Vec<u8> {
         let numbers = [self.seq, self.imported_at].map(u64::to_le_bytes);
         [numbers.as_flattened(), self.manifest].concat()
@@ -188,28 +181,22 @@ impl<'a> ImportedManifest<'a> {
 pub struct MetadataRow {
     /// The store-wide sequence number. For rows with the same key, the higher number wins.
     pub seq: u64,
-    /// The change.
     pub change: MetadataChange,
 }
 
 /// The change in a [`MetadataRow`]. Never reorder or remove variants; add new ones at the end.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MetadataChange {
-    /// A path is added to a cache, or replaced.
     Path(PathRow),
-    /// A path is removed from a cache.
     RemovePath(CacheName, StorePathHash),
     /// A small object is added to a cache, or replaced.
     Blob(BlobRow),
-    /// A pin is set.
     Pin(Pin),
     /// A pin (cache, name) no longer protects this path.
     Unpin(CacheName, String, StorePath),
     /// A NAR was uploaded under a file name.
     UploadName(UploadName),
-    /// All contents of a cache are dropped.
     PurgeCache(CacheName),
-    /// The small object with this key is removed.
     RemoveBlob(CacheName, String),
 }
 
@@ -248,7 +235,6 @@ impl MetadataChange {
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(from = "RawPathRow")]
 pub struct PathRow {
-    /// The cache.
     pub cache: CacheName,
     /// The metadata that is signed and served.
     pub info: PathInfo,
@@ -324,11 +310,9 @@ impl Serialize for PathRow {
 /// A small object of a cache: a build log, a build trace, debug information.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BlobRow {
-    /// The cache.
     pub cache: CacheName,
     /// Its path below the cache's URL, such as `log/<drv>`.
     pub key: String,
-    /// Bytes of the object.
     pub len: u64,
     /// Its chunks, in order.
     pub chunks: Vec<ChunkId>,
@@ -337,11 +321,8 @@ pub struct BlobRow {
 /// A named root that protects a path and its closure.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pin {
-    /// The cache.
     pub cache: CacheName,
-    /// The pin's name.
     pub name: String,
-    /// The path it protects.
     pub path: StorePath,
     /// How many *generations*, the paths that this name was last set to, stay protected; at least 1.
     pub keep: u32,
@@ -358,11 +339,9 @@ pub struct Pin {
 /// The file name a NAR was uploaded under. Nix uploads a NAR before its narinfo, and checks for it by this name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UploadName {
-    /// The cache.
     pub cache: CacheName,
     /// The file name, such as `<nix32>.nar.xz`.
     pub file: String,
-    /// The NAR.
     pub nar_hash: NarHash,
     /// The SHA-256 of the body as it was uploaded.
     pub body_hash: FileHash,
@@ -376,7 +355,6 @@ impl MetadataRow {
         postcard::to_stdvec(self).expect("a row is made of plain data, which always encodes")
     }
 
-    /// Decodes a row. `None` if the bytes are invalid.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         postcard::from_bytes(bytes).ok()
     }
@@ -430,7 +408,6 @@ mod tests {
         assert_eq!(MetadataRow::decode(&row.encode()), Some(row));
     }
 
-    /// A row as format version 1 has it.
     #[derive(Debug, PartialEq, Serialize, Deserialize)]
     struct PathRowV1 {
         cache: CacheName,

@@ -7,14 +7,12 @@ use serde::{Deserialize, Serialize};
 use crate::narinfo::PathInfo;
 use crate::store_path::StorePathHash;
 
-/// The reference graph of a cache.
 #[derive(Clone, Debug, Default)]
 pub struct ReferenceGraph {
     edges: BTreeMap<StorePathHash, Box<[StorePathHash]>>,
 }
 
 impl ReferenceGraph {
-    /// Adds a path.
     pub fn insert(&mut self, info: &PathInfo) {
         let own = info.path.hash();
         let hashes = info.references.iter().map(|path| *path.hash());

@@ -12,7 +12,6 @@ use crate::split_mix::SplitMix64;
 pub struct TestRng(SplitMix64);
 
 impl TestRng {
-    /// The stream that starts at `value`.
     pub fn new(value: u64) -> Self {
         Self(SplitMix64::new(value))
     }
@@ -28,7 +27,6 @@ impl TestRng {
         Self::new(value)
     }
 
-    /// The next 64 bits.
     pub fn bits(&mut self) -> u64 {
         self.0.bits()
     }

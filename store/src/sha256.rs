@@ -9,14 +9,12 @@ use ring::digest::{Context, SHA256};
 pub struct Sha256(Context);
 
 impl Sha256 {
-    /// The hash of `bytes`.
     pub fn of(bytes: &[u8]) -> [u8; 32] {
         let mut hasher = Self::default();
         hasher.update(bytes);
         hasher.finish()
     }
 
-    /// Hashes the next bytes.
     pub fn update(&mut self, bytes: &[u8]) {
         self.0.update(bytes);
     }

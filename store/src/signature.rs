@@ -36,7 +36,6 @@ impl SecretKey {
         })
     }
 
-    /// The key's name.
     pub fn name(&self) -> &str {
         &self.name.0
     }
@@ -55,7 +54,6 @@ impl SecretKey {
         }
     }
 
-    /// The matching public key.
     pub fn public(&self) -> PublicKey {
         PublicKey {
             name: self.name.clone(),
@@ -91,12 +89,10 @@ pub struct PublicKey {
 }
 
 impl PublicKey {
-    /// The key's name.
     pub fn name(&self) -> &str {
         &self.name.0
     }
 
-    /// The 32 bytes of the key itself.
     pub fn as_bytes(&self) -> &[u8; 32] {
         self.key.as_bytes()
     }
@@ -174,12 +170,10 @@ impl Signature {
         }
     }
 
-    /// Name of the key that claims to have signed.
     pub fn key_name(&self) -> &str {
         &self.key_name.0
     }
 
-    /// The 64 bytes.
     pub fn as_bytes(&self) -> &[u8; 64] {
         &self.bytes
     }
@@ -215,7 +209,6 @@ impl FromStr for Signature {
 debug_as_display!(Signature);
 serde_as_text!(Signature, "a signature as name:base64");
 
-/// A set of trusted public keys.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TrustedKeys(Vec<PublicKey>);
 
@@ -267,7 +260,6 @@ impl FromIterator<PublicKey> for TrustedKeys {
 pub struct PathFingerprint(String);
 
 impl PathFingerprint {
-    /// The fingerprint of a path with these properties.
     pub fn new(
         store_dir: &StoreDir,
         path: &StorePath,
@@ -310,16 +302,13 @@ impl AsRef<[u8]> for PathFingerprint {
 /// An invalid key or signature. Messages never include the input, which may be secret.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum KeyError {
-    /// No `:` between name and base64.
     #[error("key has no : after its name")]
     MissingColon,
     /// The name is empty, too long, or has a colon, a space, a control or a non-ASCII character.
     #[error("key name is not 1 to {NAME_LEN_MAX} visible ASCII characters without :")]
     Name,
-    /// The part after the name is not base64.
     #[error("key is not base64 after its name")]
     Base64,
-    /// The decoded key or signature has the wrong length.
     #[error("key holds {found} bytes, not {expected}")]
     Length {
         /// Expected length in bytes.
@@ -327,10 +316,8 @@ pub enum KeyError {
         /// Actual length in bytes.
         found: usize,
     },
-    /// The public half of a secret key does not belong to its seed.
     #[error("halves of secret key do not belong together")]
     MismatchedHalves,
-    /// The public key is not a point on the curve.
     #[error("public key is not a point of the curve")]
     InvalidPoint,
 }

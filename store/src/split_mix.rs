@@ -7,12 +7,10 @@
 pub struct SplitMix64(u64);
 
 impl SplitMix64 {
-    /// The stream that `seed` fixes.
     pub fn new(seed: u64) -> Self {
         Self(seed)
     }
 
-    /// The next 64 bits.
     #[inline]
     pub fn bits(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(GOLDEN);

@@ -28,22 +28,22 @@ use crate::store::sequence::SequenceAllocator;
 use crate::store::size::SizeCounters;
 use crate::store::timeline::ClockTimeline;
 
-pub(crate) mod append; // Appends records to packs.
+pub(crate) mod append;
 mod attachments; // Ties build logs and the like to paths.
 pub(crate) mod cap; // Enforces the size cap.
 mod commit; // Writes rows, with one sync for concurrent callers.
-mod commit_queue; // Queues the rows of those callers.
-mod emergency_space; // Sets space aside for a full disk.
+mod commit_queue;
+mod emergency_space;
 pub(crate) mod inner; // Has the state that all handles share.
 pub(crate) mod located_nar; // Caches the chunk locations of NARs.
 mod open_index; // Reopens the index after a failed write.
-pub(crate) mod options; // Defines the settings.
+pub(crate) mod options;
 pub(crate) mod progress; // Reports on garbage collection.
-mod recover; // Recovers from a crash.
+mod recover;
 mod replay; // Reads packs into the index and the locator.
 mod rows; // Reads and changes metadata.
 mod sequence; // Numbers the rows.
-mod size; // Counts the bytes on disk.
+mod size;
 pub(crate) mod timeline; // Measures ages across jumps of the clock.
 mod withheld; // Hides paths whose removal failed.
 

@@ -79,7 +79,6 @@ pub struct StorePath {
 }
 
 impl StorePath {
-    /// The path of these two parts.
     pub fn new(hash: StorePathHash, name: &str) -> Result<Self, StorePathError> {
         check_name(name)?;
         Ok(Self {
@@ -88,12 +87,10 @@ impl StorePath {
         })
     }
 
-    /// The hash part.
     pub fn hash(&self) -> &StorePathHash {
         &self.hash
     }
 
-    /// The name part.
     pub fn name(&self) -> &str {
         &self.name
     }
@@ -150,7 +147,6 @@ serde_as_text!(StorePath, "a store path's base name");
 pub struct StoreDir(Box<str>);
 
 impl StoreDir {
-    /// The path's text.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -185,7 +181,6 @@ impl FromStr for StoreDir {
 debug_as_display!(StoreDir);
 serde_as_text!(StoreDir, "an absolute directory");
 
-/// An invalid store path or store directory.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct StorePathError(String);

@@ -1,11 +1,9 @@
 //! Macros and an error type for the newtypes that are printed and parsed as text, such as hashes and keys.
 
-/// A text is malformed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct ParseError(pub(crate) String);
 
-/// Implements `Debug` through `Display`.
 macro_rules! debug_as_display {
     ($type:ty) => {
         impl std::fmt::Debug for $type {
@@ -20,12 +18,10 @@ macro_rules! debug_as_display {
 macro_rules! byte_accessors {
     ($type:ty, $len:expr) => {
         impl $type {
-            /// The value with these bytes.
             pub const fn from_bytes(bytes: [u8; $len]) -> Self {
                 Self(bytes)
             }
 
-            /// The bytes of the value.
             pub const fn as_bytes(&self) -> &[u8; $len] {
                 &self.0
             }

@@ -17,32 +17,23 @@ use crate::sha256::Sha256;
 use crate::store::Store;
 use crate::store::inner::{StoreInner, footer_entry};
 
-/// How to verify.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct VerifyOptions {
     /// Drop damaged records and unmark NARs that are intact again.
     pub repair: bool,
 }
 
-/// Progress of a verification.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct VerifyProgress {
-    /// Packs and NARs checked.
     pub done: u64,
-    /// Packs and NARs to check.
     pub total: u64,
 }
 
-/// The results of a verification.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct VerifyReport {
-    /// Packs read.
     pub packs: u64,
-    /// Records read.
     pub records: u64,
-    /// Bytes read from packs.
     pub bytes: u64,
-    /// NARs hashed.
     pub nars: u64,
     /// Damaged records that are still needed and have no other copy.
     pub damaged_records: u64,
@@ -57,7 +48,6 @@ pub struct VerifyReport {
 /// A NAR that cannot be served completely.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DamagedNar {
-    /// The NAR.
     pub nar_hash: NarHash,
     /// Paths that need it, as `cache/path`; push them again to heal it.
     pub paths: Vec<String>,

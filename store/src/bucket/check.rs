@@ -14,7 +14,6 @@ use tokio::task::JoinSet;
 use super::{Bucket, BucketError, retry_under_new_key};
 use crate::clock_offset::ClockOffset;
 
-/// The results of a check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConsistencyReport {
     /// The common prefix of the check's keys.
@@ -29,21 +28,16 @@ pub struct ConsistencyReport {
     pub keeps_versions: bool,
 }
 
-/// The result for one guarantee.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GuaranteeResult {
-    /// The guarantee that was tested.
     pub guarantee: ConsistencyGuarantee,
-    /// Number of times it was tested.
     pub tries: u32,
     /// Whether it held.
     pub status: CheckStatus,
 }
 
-/// The outcome of testing a guarantee.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CheckStatus {
-    /// The guarantee always held.
     Holds,
     /// The guarantee was violated at least once.
     Violated {
@@ -57,7 +51,6 @@ pub enum CheckStatus {
     },
 }
 
-/// A guarantee required of the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ConsistencyGuarantee {
     /// A written object is readable, whole and in ranges.
@@ -79,7 +72,6 @@ pub enum ConsistencyGuarantee {
 }
 
 impl ConsistencyGuarantee {
-    /// All guarantees.
     pub const ALL: [ConsistencyGuarantee; 8] = [
         ConsistencyGuarantee::PutThenGet,
         ConsistencyGuarantee::PutThenHead,

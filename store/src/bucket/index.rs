@@ -26,7 +26,6 @@ impl BucketIndex {
         ChunkLocator::open(dir).map(|locator| Self { locator })
     }
 
-    /// The indexed packs.
     pub fn packs(&self) -> BTreeSet<PackId> {
         self.locator.covered_packs()
     }
@@ -40,7 +39,6 @@ impl BucketIndex {
         self.locator.mark_pack_complete(pack);
     }
 
-    /// Forgets a pack that is not in the bucket any more.
     pub fn forget(&self, pack: PackId) {
         self.locator.drop_pack(pack);
     }
@@ -57,7 +55,6 @@ impl BucketIndex {
         self.locator.restore_copies(pack);
     }
 
-    /// Forgets every pack not in `packs`.
     pub fn retain(&self, packs: &BTreeSet<PackId>) {
         self.locator.retain_packs(packs);
     }
@@ -75,7 +72,6 @@ impl BucketIndex {
         self.locator.len_estimate()
     }
 
-    /// Whether the index is empty.
     pub fn is_empty(&self) -> bool {
         self.len() == 0
     }

@@ -27,7 +27,6 @@ pub struct MemoryBucket {
     client: Mutex<MemoryClientState>,
 }
 
-/// A fault injected into a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum InjectedFault {
     /// The request is lost and never applied. A read fails as unreachable, a write as unclear.
@@ -44,28 +43,21 @@ pub enum InjectedFault {
         /// The delay, in requests from any client.
         requests: u32,
     },
-    /// The server is busy.
     Busy,
 }
 
 /// The probability of each fault, in thousandths. The remaining requests have no fault.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FaultChances {
-    /// Probability of [`InjectedFault::RequestLost`].
     pub request_lost: u32,
-    /// Probability of [`InjectedFault::ResponseLost`].
     pub response_lost: u32,
-    /// Probability of [`InjectedFault::Late`].
     pub late: u32,
-    /// Probability of [`InjectedFault::Repeated`].
     pub repeated: u32,
-    /// Probability of [`InjectedFault::Busy`].
     pub busy: u32,
     /// Maximum delay of a late or repeated request, in requests.
     pub delay_max: u32,
 }
 
-/// State shared by all clients.
 #[derive(Debug)]
 struct MemoryServerState {
     objects: BTreeMap<String, StoredObject>,
@@ -156,7 +148,6 @@ impl MemoryBucket {
         client.chances = chances;
     }
 
-    /// Sets whether the server is unreachable from this client.
     pub fn set_down(&self, is_down: bool) {
         self.client.lock().is_down = is_down;
     }
@@ -176,7 +167,6 @@ impl MemoryBucket {
         self.server.lock().page_len = len.max(1);
     }
 
-    /// Sets the server's clock.
     pub fn set_clock(&self, now: SystemTime) {
         self.server.lock().now = now;
     }
@@ -210,7 +200,6 @@ impl MemoryBucket {
         self.server.lock().archived.insert(key.to_owned());
     }
 
-    /// Deletes an object, bypassing faults.
     pub fn remove_object(&self, key: &str) {
         let effect = ObjectEffect::Delete(key.to_owned());
         self.server.lock().apply(effect);

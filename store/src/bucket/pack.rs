@@ -37,10 +37,8 @@ impl PackId {
     }
 }
 
-/// The location of a chunk or manifest in a bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BucketLocation {
-    /// The containing pack.
     pub pack: PackId,
     /// Byte offset in the pack.
     pub offset: u32,
@@ -69,11 +67,9 @@ pub struct PackBuilder {
 /// A pack to be written.
 #[derive(Clone, Debug)]
 pub struct BuiltPack {
-    /// The pack's id.
     pub id: PackId,
     /// The whole object.
     pub bytes: Bytes,
-    /// Its records.
     pub contents: PackContents,
 }
 
@@ -108,12 +104,10 @@ impl PackBuilder {
         }
     }
 
-    /// The pack's id.
     pub fn id(&self) -> PackId {
         self.id
     }
 
-    /// Whether nothing was added.
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
@@ -128,7 +122,6 @@ impl PackBuilder {
         self.add(RecordKind::Chunk, *id.as_bytes(), raw_len, frame);
     }
 
-    /// Adds an encoded manifest.
     pub fn add_manifest(&mut self, encoded: &[u8]) {
         let key = *blake3::hash(encoded).as_bytes();
         self.add(RecordKind::Manifest, key, encoded.len() as u32, encoded);
@@ -158,14 +151,11 @@ impl PackBuilder {
     }
 }
 
-/// The result of parsing the end of a pack.
 #[derive(Clone, Debug)]
 pub enum FooterParseResult {
-    /// The complete footer.
     Complete(PackContents),
     /// The footer starts at this offset, before the supplied bytes.
     NeedsMore(u64),
-    /// The object is damaged or not a pack.
     Damaged,
 }
 

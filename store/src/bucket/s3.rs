@@ -55,7 +55,6 @@ pub use options::{S3Options, S3OptionsError};
 pub use policy::S3RetryPolicy;
 pub use signer::S3RequestSigner;
 
-/// A bucket on an S3-compatible server.
 pub struct S3Bucket {
     client: Client,
     options: S3Options,

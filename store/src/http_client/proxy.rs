@@ -24,9 +24,7 @@ use crate::local_addresses::{AddressLossFuture, LocalAddressMonitor};
 /// The proxy for each scheme; an empty URL means none. `Debug` omits them, as they may have passwords.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct ProxySettings {
-    /// For `http://`.
     pub http: String,
-    /// For `https://`.
     pub https: String,
     /// Hosts that are reached directly, each item in the syntax of `no_proxy`.
     pub except: Vec<String>,

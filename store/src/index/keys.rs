@@ -29,19 +29,16 @@ pub(super) fn nar(name: &CacheName, nar: &NarHash) -> Vec<u8> {
     [&cache(name)[..], nar.as_bytes()].concat()
 }
 
-/// The key of a path in the secondary index by cache and NAR.
 pub(super) fn path_by_nar(path: &PathRow) -> Vec<u8> {
     let mut key = nar(&path.cache, &path.info.nar_hash);
     key.extend_from_slice(path.info.path.hash().as_bytes());
     key
 }
 
-/// The key of a named object in a cache.
 pub(super) fn named(cache: &CacheName, name: &str) -> Vec<u8> {
     [cache.as_str().as_bytes(), &[0], name.as_bytes()].concat()
 }
 
-/// The key of one generation of a pin.
 pub(super) fn pin(cache: &CacheName, name: &str, path: &StorePath) -> Vec<u8> {
     [&named(cache, name)[..], &[0], path.hash().as_bytes()].concat()
 }
@@ -56,7 +53,6 @@ pub(super) fn chunk_copy(pack: PackId, offset: u32) -> Vec<u8> {
     [&pack.as_bytes()[..], &offset.to_be_bytes()].concat()
 }
 
-/// Reads what [`chunk_copy`] wrote.
 pub(super) fn parse_chunk_copy(key: &[u8]) -> Option<(PackId, u32)> {
     let (pack, offset) = key.split_first_chunk::<16>()?;
     let offset = u32::from_be_bytes(offset.try_into().ok()?);

@@ -22,11 +22,8 @@ use crate::store_path::StorePathHash;
 /// The size of a cache, without deduplication.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CacheTotals {
-    /// Number of paths.
     pub paths: u64,
-    /// Bytes of their NARs.
     pub nar_bytes: u64,
-    /// Bytes of their compressed NARs.
     pub file_bytes: u64,
 }
 

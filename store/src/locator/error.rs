@@ -11,7 +11,6 @@ pub enum LocatorError {
     /// A run is damaged. The caller must insert the chunks of the packs that it listed again.
     #[error("locator run {path} is damaged in page {page}")]
     Damaged {
-        /// The file of the run.
         path: PathBuf,
         /// The zero-based index of the 4096-byte page.
         page: usize,
@@ -21,7 +20,6 @@ pub enum LocatorError {
     Read {
         /// The file of the run.
         path: PathBuf,
-        /// The cause.
         source: io::Error,
     },
     /// A file could not be written or listed; nothing is lost and it can be tried again.
@@ -29,7 +27,6 @@ pub enum LocatorError {
     Write {
         /// The directory of the table.
         path: PathBuf,
-        /// The cause.
         source: io::Error,
     },
 }

@@ -14,7 +14,6 @@ pub(super) struct BloomFilter {
 }
 
 impl BloomFilter {
-    /// An empty filter for up to `ids` ids.
     pub(super) fn with_capacity(ids: u64) -> Self {
         let blocks = (ids * BITS_PER_ID).div_ceil(BLOCK_BITS);
         Self {

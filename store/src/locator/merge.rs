@@ -49,9 +49,7 @@ pub(super) fn plan_merge(runs: &[RunEntryCounts]) -> Option<Range<usize>> {
 }
 
 pub(super) enum MergeResult {
-    /// The run that replaces the merged ones.
     Run(SortedRun),
-    /// The runs have no live packs.
     NoLivePacks,
     /// The merge was cancelled; nothing changed.
     Stopped,
@@ -154,7 +152,6 @@ struct RunCursor<'a> {
     /// Read-ahead pages, and the index of the next page among them.
     buffer: Vec<[u8; PAGE_LEN]>,
     buffered: usize,
-    /// Number of the next page.
     page: usize,
     /// The current page's live entries with their new pack numbers. They are reversed, so that `pop` yields the lowest.
     ready: Vec<PageEntry>,

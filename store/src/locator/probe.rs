@@ -9,7 +9,6 @@ use crate::pack_id::PackId;
 /// The id of a pack, then the chunk's offset in it, and its uncompressed and compressed length.
 type RawChunkLocation = ([u8; 16], [u32; 3]);
 
-/// A locator table for benchmarks only.
 #[derive(Debug)]
 pub struct BenchmarkLocator(ChunkLocator);
 
@@ -46,7 +45,6 @@ impl BenchmarkLocator {
         Ok(())
     }
 
-    /// Finds a chunk.
     pub fn lookup(&self, id: [u8; 32]) -> Result<Option<RawChunkLocation>, LocatorError> {
         let found = self.0.lookup(&ChunkId::from_bytes(id))?;
         Ok(found.map(|at| (*at.pack.as_bytes(), [at.offset, at.raw_len, at.frame_len])))

@@ -83,7 +83,6 @@ impl<S: FnMut(&[u8])> NarWriter<S> {
         Ok(())
     }
 
-    /// Writes a symbolic link.
     pub fn symlink(&mut self, target: &[u8]) -> Result<(), NarWriteError> {
         self.check_state(WriterState::Node)?;
         if !is_target(target) {
@@ -94,7 +93,6 @@ impl<S: FnMut(&[u8])> NarWriter<S> {
         Ok(())
     }
 
-    /// Begins a directory.
     pub fn directory_begin(&mut self) -> Result<(), NarWriteError> {
         self.check_state(WriterState::Node)?;
         self.write([b"(" as &[u8], b"type", b"directory"]);
@@ -120,7 +118,6 @@ impl<S: FnMut(&[u8])> NarWriter<S> {
         Ok(())
     }
 
-    /// Ends the open directory.
     pub fn directory_end(&mut self) -> Result<(), NarWriteError> {
         self.check_state(WriterState::Entry)?;
         self.open.pop();

@@ -16,14 +16,12 @@ pub(super) const fn padding_len(len: u64) -> u64 {
     len.wrapping_neg() % 8
 }
 
-/// Whether `name` may name an entry of a directory.
 pub(super) fn is_name(name: &[u8]) -> bool {
     !matches!(name, b"" | b"." | b"..")
         && name.len() <= NAME_LEN_MAX
         && !name.iter().any(|byte| matches!(byte, b'/' | 0))
 }
 
-/// Whether `target` may be the target of a symbolic link.
 pub(super) fn is_target(target: &[u8]) -> bool {
     (1..=TARGET_LEN_MAX).contains(&target.len()) && !target.contains(&0)
 }

@@ -11,18 +11,15 @@ use std::fmt::{Display, Write as _};
 pub struct NarListing(Result<String, NoListingReason>);
 
 impl NarListing {
-    /// The JSON text, if the NAR has one.
     pub fn json(&self) -> Option<&str> {
         self.0.as_deref().ok()
     }
 
-    /// The JSON text, or the reason it is missing.
     pub fn into_json(self) -> Result<String, NoListingReason> {
         self.0
     }
 }
 
-/// Why a well-formed NAR has no listing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum NoListingReason {
     /// The text would be longer than [`NarLimits::listing_len_max`](super::NarLimits).

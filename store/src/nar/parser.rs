@@ -47,12 +47,10 @@ pub struct NarParser {
     failed: Option<NarError>,
 }
 
-/// Resource limits for parsing a NAR.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NarLimits {
     /// Maximum number of files, directories and links.
     pub entries_max: u64,
-    /// Maximum directory nesting depth.
     pub depth_max: usize,
     /// Maximum listing size in bytes of JSON. A longer listing is dropped, and parsing continues.
     pub listing_len_max: usize,
@@ -70,7 +68,6 @@ impl Default for NarLimits {
 }
 
 impl NarParser {
-    /// A parser at the beginning of a NAR.
     pub fn new(limits: NarLimits) -> Self {
         Self {
             limits,
@@ -85,7 +82,6 @@ impl NarParser {
         }
     }
 
-    /// Takes the next bytes of the NAR.
     pub fn push(&mut self, bytes: &[u8]) -> Result<(), NarError> {
         if let Some(error) = &self.failed {
             return Err(error.clone());
@@ -302,15 +298,12 @@ impl NarParser {
 /// The input is not a valid NAR or exceeds a limit.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NarError {
-    /// The bytes are not a NAR.
     #[error("malformed NAR at byte {offset}: {fault}")]
     Malformed {
         /// Offset of the invalid string or byte.
         offset: u64,
-        /// The kind of fault.
         fault: &'static str,
     },
-    /// The bytes end before the NAR does.
     #[error("truncated NAR: nothing at byte {offset}")]
     Truncated {
         /// Offset of the missing or incomplete string or byte.

@@ -55,7 +55,6 @@ impl UnknownLines {
         self.0.iter().map(AsRef::as_ref)
     }
 
-    /// Whether there are no lines.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

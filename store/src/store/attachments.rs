@@ -18,7 +18,6 @@ impl Store {
         self.inner.commit(changes.collect())
     }
 
-    /// The objects that are tied to a path.
     pub fn attachments(&self, cache: &CacheName, hash: &StorePathHash) -> Result<Vec<BlobRow>> {
         let index = self.inner.index()?;
         let keys = index.blob_keys(cache, &format!("{ATTACHED}{hash}/"))?;
@@ -27,7 +26,6 @@ impl Store {
             .collect()
     }
 
-    /// The paths that have objects tied to them.
     pub fn paths_with_attachments(&self, cache: &CacheName) -> Result<BTreeSet<StorePathHash>> {
         let ties = self.inner.index()?.blob_keys(cache, ATTACHED)?;
         Ok(ties

@@ -15,12 +15,9 @@ use crate::error::{IoContext, Result, StoreError};
 use crate::store::Store;
 use crate::store::inner::StoreInner;
 
-/// Storage statistics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StorageStats {
-    /// Bytes of all packs.
     pub pack_bytes: u64,
-    /// Number of packs.
     pub packs: u64,
     /// Bytes of the index, the table of chunk locations and the emergency space, as last measured.
     pub derived_bytes: u64,
@@ -30,7 +27,6 @@ pub struct StorageStats {
     pub damaged_nars: u64,
     /// Packs with needed data that had vanished when the store was opened.
     pub lost_packs: u64,
-    /// The cap, if there is one.
     pub size_cap: Option<u64>,
 }
 

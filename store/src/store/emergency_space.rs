@@ -60,7 +60,6 @@ impl EmergencySpaceFile {
         self.is_short.store(len < self.len, Ordering::Relaxed);
     }
 
-    /// Bytes allocated on disk.
     pub(super) fn bytes(&self) -> u64 {
         fs::metadata(&self.path).map_or(0, |file| file.blocks() * BLOCK_LEN)
     }

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-/// Store settings.
 #[derive(Clone, Debug)]
 pub struct StoreOptions {
     /// Size in bytes at which a pack is sealed; 16 to 64 MiB. Limited to a sixteenth of the size cap, to leave space

@@ -3,7 +3,6 @@
 /// The packs and bytes that a collection has freed so far.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CollectionProgress {
-    /// Packs removed so far.
     pub packs_done: u64,
     /// Packs selected for removal, including finished ones. May still grow.
     pub packs: u64,

@@ -214,7 +214,6 @@ impl Store {
         self.purge_cache(from)
     }
 
-    /// Drops everything a cache has.
     pub fn purge_cache(&self, cache: &CacheName) -> Result<()> {
         self.commit_removals(&[MetadataChange::PurgeCache(cache.clone())])?;
         self.inner.evicted.forget_cache(cache);
@@ -326,7 +325,6 @@ impl Store {
         self.inner.commit(changes)
     }
 
-    /// Replaces a cache's pins.
     pub fn set_pins(&self, cache: &CacheName, pins: &[Pin]) -> Result<()> {
         let _shared = self.inner.publishing.read();
         let known = self.inner.index()?.pins(cache)?;
@@ -350,7 +348,6 @@ impl Store {
         Ok(count)
     }
 
-    /// Removes one generation of a pin.
     pub fn unpin_generation(&self, pin: Pin) -> Result<()> {
         self.inner.commit(vec![unpin(pin)])
     }

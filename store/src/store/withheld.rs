@@ -15,7 +15,6 @@ impl Store {
         paths.insert(*row.info.path.hash(), row.info.nar_hash);
     }
 
-    /// Undoes [`Store::withhold`].
     pub fn stop_withholding(&self, cache: &CacheName, hash: &StorePathHash) {
         if let Some(paths) = self.inner.withheld.write().get_mut(cache) {
             paths.remove(hash);

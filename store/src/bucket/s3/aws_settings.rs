@@ -21,18 +21,13 @@ use aws_credential_types::provider::error::CredentialsError as SdkError;
 
 /// The settings from the environment and the user's files. They have secrets, and so no `Debug`.
 pub enum AwsSettings {
-    /// The environment has a key.
     Key {
-        /// The key's ID.
         id: String,
-        /// Its secret.
         secret: String,
-        /// The token of a temporary key.
         session_token: Option<String>,
     },
     /// The key is in a profile, or else comes from a role.
     Profile {
-        /// The profile's name.
         name: String,
         /// The text of `~/.aws/config`.
         config: String,

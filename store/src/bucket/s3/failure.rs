@@ -32,7 +32,6 @@ pub(super) enum AttemptFailure {
     Broken(String),
     /// The request was at least partly sent, and timed out.
     Timeout(String),
-    /// The server is throttling.
     Busy {
         /// The `Retry-After` delay.
         pause: Option<Duration>,

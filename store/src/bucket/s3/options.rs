@@ -25,37 +25,29 @@ pub struct S3Options {
     pub endpoint: Option<String>,
     /// The region that requests are signed for; `None` is `us-east-1`.
     pub region: Option<String>,
-    /// Name of the bucket.
     pub bucket: String,
     /// Prepended to every key, without adding a slash. May be empty. Allows letters, digits, `-`, `.`, `_` and `/`.
     pub prefix: String,
     /// Whether URLs have the bucket in the path instead of the host. By default, only custom endpoints do.
     pub path_style: Option<bool>,
-    /// The access key.
     pub credentials: S3Credentials,
     /// Which servers to trust over `https://`.
     pub tls: ClientConfig,
     /// Maximum objects per listing page. `None` uses the server's default, usually 1000.
     pub page_len: Option<u16>,
-    /// Retries and timeouts.
     pub policy: S3RetryPolicy,
 }
 
-/// Invalid bucket options.
 #[derive(Debug, Error, PartialEq, Eq)]
 pub enum S3OptionsError {
-    /// Not the URL of a server.
     #[error("endpoint {0:?} is not http:// or https:// and a host")]
     Endpoint(String),
-    /// Not the name of a bucket.
     #[error("{0:?} is not the name of a bucket: 3 to 63 of a-z, 0-9, \"-\", \".\" and \"_\"")]
     Bucket(String),
-    /// Not a valid key prefix.
     #[error(
         "prefix {0:?} has other characters than letters, digits, \"-\", \".\", \"_\" and \"/\", begins with \"/\", or is too long"
     )]
     Prefix(String),
-    /// Not a region.
     #[error("{0:?} is not a region")]
     Region(String),
 }

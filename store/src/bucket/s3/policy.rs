@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use crate::backoff::Backoff;
 
-/// Retry and timeout settings.
 #[derive(Clone, Debug)]
 pub struct S3RetryPolicy {
     /// Maximum attempts per operation, at least one. A put is repeated only after throttling, or with a new access key.
@@ -17,7 +16,6 @@ pub struct S3RetryPolicy {
     pub operation_time_max: Duration,
     /// Timeout per attempt, excluding transfer time. Also the longest stall in a response body.
     pub attempt_time_max: Duration,
-    /// Connect timeout.
     pub connect_time_max: Duration,
     /// Slowest tolerated transfer rate, in bytes per second.
     pub bytes_per_second_min: u64,

@@ -20,7 +20,6 @@ pub struct S3RequestSigner {
 }
 
 impl S3RequestSigner {
-    /// A signer with the keys of `source`.
     pub fn new(source: S3Credentials, region: String) -> Self {
         Self { source, region }
     }
