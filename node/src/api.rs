@@ -114,7 +114,6 @@ pub const PREFIX: &str = "/_node/v1/";
 /// The error message for a token on a route that only the admin token may use.
 pub const ONLY_ADMIN: &str = "the token does not allow this: only the node's admin token does";
 
-/// Body of every error response.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ErrorBody {
     /// The HTTP status.

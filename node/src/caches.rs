@@ -69,7 +69,6 @@ pub(crate) struct CacheRegistry {
     writer: Mutex<()>,
     /// The shared caches whose settings have changed in memory, and are not written to their files yet.
     unsaved: Mutex<BTreeSet<CacheId>>,
-    /// The next `Cache::serial`.
     next_serial: AtomicU32,
     generation: AtomicU64,
 }

@@ -45,16 +45,13 @@ pub(crate) mod value;
 /// The validated configuration.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Config {
-    /// The data directory.
     pub data_dir: PathBuf,
-    /// `[http]`
     pub http: HttpConfig,
     pub(crate) store: StoreConfig,
     pub(crate) push: PushConfig,
     pub(crate) auth: AuthConfig,
     pub(crate) gc: GcConfig,
     pub(crate) cluster: ClusterConfig,
-    /// `[nix-store]`
     pub nix_store: NixStoreConfig,
     /// The error about a pattern of `nix-store.exclude` that cannot match any name. The node then shares no path of its
     /// Nix store, since it cannot tell which were meant to stay secret. It still starts, because Nix relies on it.
@@ -67,9 +64,7 @@ pub struct Config {
     /// Every `[[upstream]]`, in the order of the file.
     pub upstreams: Vec<UpstreamConfig>,
     pub(crate) oidc: Vec<OidcConfig>,
-    /// Every `[[cache]]`.
     pub caches: Vec<CacheConfig>,
-    /// `[log]`
     pub log: LogConfig,
 }
 

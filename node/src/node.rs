@@ -205,7 +205,6 @@ impl Node {
         all
     }
 
-    /// The TCP address it listens on.
     pub fn tcp_address(&self) -> SocketAddr {
         self.tcp
     }
@@ -413,7 +412,6 @@ fn connection_limit(open_files: Option<u64>) -> usize {
     (files.saturating_sub(RESERVED_DESCRIPTORS) / 2).max(16)
 }
 
-/// A node cannot start.
 #[derive(Debug, Error)]
 pub enum StartError {
     /// The data directory or a file in it cannot be used.
@@ -422,22 +420,16 @@ pub enum StartError {
     /// The node's key cannot be used.
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    /// The token store cannot be read.
     #[error("read which tokens were revoked")]
     Tokens(#[from] TokenStoreError),
-    /// A cache cannot be used.
     #[error(transparent)]
     Cache(#[from] CacheError),
-    /// The store cannot be opened.
     #[error("open store")]
     Store(#[from] StoreError),
-    /// The bucket that is configured cannot be used.
     #[error(transparent)]
     S3(#[from] BucketSetupError),
-    /// The node's part of its cluster cannot start.
     #[error("start the cluster")]
     Cluster(#[from] ClusterStartError),
-    /// An address cannot be listened on.
     #[error(transparent)]
     Listen(#[from] ListenError),
 }
@@ -445,7 +437,6 @@ pub enum StartError {
 /// A node stopped, but not cleanly.
 #[derive(Debug, Error)]
 pub enum StopError {
-    /// A file could not be removed.
     #[error(transparent)]
     File(#[from] FileError),
     /// The store could not be closed; the next start recovers.

@@ -97,7 +97,6 @@ impl InProcessNode {
         self.address
     }
 
-    /// The admin token.
     pub fn token(&self) -> &str {
         &self.token
     }
@@ -128,7 +127,6 @@ impl InProcessNode {
     }
 }
 
-/// A request being made.
 pub struct TestRequest<'a> {
     node: &'a InProcessNode,
     head: hyper::http::request::Builder,

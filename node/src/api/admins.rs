@@ -23,7 +23,6 @@ use super::text;
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct MemberRightsChange {
-    /// Its role.
     pub role: Option<Role>,
     /// Caches that it may read, as name patterns with `*`.
     pub read: Option<Vec<String>>,
@@ -34,14 +33,10 @@ pub struct MemberRightsChange {
     pub no_key: Option<bool>,
 }
 
-/// The rights of a member after a change.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct MemberRightsReply {
-    /// Its role.
     pub role: Role,
-    /// Caches that it may read.
     pub read: Vec<String>,
-    /// Caches that it may write.
     pub write: Vec<String>,
     /// Whether it gets no signing keys.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -73,7 +68,6 @@ pub struct TicketRedeemReply {
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct BackupText {
-    /// The text.
     pub backup: String,
 }
 
@@ -91,7 +85,6 @@ impl BackupText {
 /// The result of restoring a backup, which makes this node an administrator.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct RestoreReply {
-    /// The cluster's display name.
     pub name: String,
     /// Local caches that were renamed on joining.
     pub renamed: Vec<RenamedCache>,
@@ -108,15 +101,11 @@ pub struct ReplaceClusterRequest {
     pub force: bool,
 }
 
-/// The new cluster.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct ReplaceClusterReply {
-    /// Its id.
     #[serde(with = "text")]
     pub cluster: ClusterId,
-    /// Its display name.
     pub name: String,
-    /// Its caches.
     pub caches: Vec<CacheName>,
     /// Paths that were carried over.
     pub paths: u64,

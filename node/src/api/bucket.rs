@@ -12,7 +12,6 @@ pub struct BucketView {
     pub writes: bool,
     /// Whether the bucket responds.
     pub reachable: bool,
-    /// The last error message.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_error: Option<String>,
     /// Start of the current run of failed requests, in seconds since 1970.
@@ -57,7 +56,6 @@ pub struct BucketView {
     pub requests: BucketRequestCounts,
 }
 
-/// Requests to a bucket.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BucketRequestCounts {
     /// Object writes.
@@ -70,30 +68,24 @@ pub struct BucketRequestCounts {
     pub list: u64,
     /// Object deletions.
     pub delete: u64,
-    /// Bytes written.
     pub sent_bytes: u64,
-    /// Bytes read.
     pub received_bytes: u64,
     /// Requests of any kind that the server throttled.
     pub throttled: u64,
 }
 
-/// A request to wait until paths are in the bucket.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AwaitUploadRequest {
-    /// The cache.
     pub cache: CacheName,
     /// The paths; at most [`DURABLE_PATHS_MAX`].
     pub paths: Vec<StorePathHash>,
-    /// How long to wait.
     pub timeout_seconds: u64,
 }
 
 /// Most paths of a [`AwaitUploadRequest`].
 pub const DURABLE_PATHS_MAX: usize = 1000;
 
-/// Result of a [`AwaitUploadRequest`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AwaitUploadReply {
     /// Paths not yet durable. Includes uploaded paths while the key to their cache is missing from the bucket.
@@ -113,19 +105,14 @@ pub struct BucketGcRequest {
     pub force: bool,
 }
 
-/// Count and size of a set of packs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PackTotals {
-    /// Number of packs.
     pub count: u64,
-    /// Total size.
     pub bytes: u64,
 }
 
-/// Result of a [`BucketGcRequest`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BucketGcReply {
-    /// Whether this was a dry run.
     pub dry_run: bool,
     /// Packs in the bucket before the run.
     pub packs: PackTotals,
@@ -136,7 +123,6 @@ pub struct BucketGcReply {
     /// When `s3.grace` is over for all of those, in seconds since 1970.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub grace_ends_at: Option<u64>,
-    /// Deleted packs.
     pub deleted: PackTotals,
     /// Packs that were due for deletion and stay, because a path needs them again.
     pub saved: u64,
@@ -157,7 +143,6 @@ pub struct BucketGcReply {
     /// See [`BucketCheckReport::keeps_versions`].
     #[serde(default)]
     pub keeps_versions: bool,
-    /// How long it took.
     pub millis: u64,
 }
 
@@ -171,7 +156,6 @@ pub struct BucketCheckReport {
     /// Whether the server responded to every request.
     #[serde(default)]
     pub answered: bool,
-    /// The individual checks.
     pub steps: Vec<BucketCheckStep>,
     /// Test data that could not be cleaned up.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -181,12 +165,10 @@ pub struct BucketCheckReport {
     pub keeps_versions: bool,
 }
 
-/// One check.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BucketCheckStep {
     /// The guarantee under test.
     pub guarantee: String,
-    /// Number of attempts.
     pub tries: u32,
     /// Whether the guarantee held on every attempt.
     pub holds: bool,

@@ -51,7 +51,6 @@ impl NixCommand {
 pub struct BuildAdviceRequest {
     /// The Nix process that wants to build.
     pub command: NixCommand,
-    /// The build.
     pub outputs: BuildOutputs,
     /// Whether the build starts at once if the advice is to build. Only then does the node claim it.
     pub would_start: bool,
@@ -60,7 +59,6 @@ pub struct BuildAdviceRequest {
     pub events: Vec<(BuildOutputs, BuildEndEvent)>,
 }
 
-/// The response to a [`BuildAdviceRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "advice", rename_all = "snake_case")]
 pub enum BuildAdvice {
@@ -72,7 +70,6 @@ pub enum BuildAdvice {
     Fetch(OfferedOutputs),
 }
 
-/// The member that builds a derivation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BuildingMember {
     /// Its name, or else its id.
@@ -84,9 +81,7 @@ pub struct BuildingMember {
 /// Outputs that a member has built.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OfferedOutputs {
-    /// The build.
     pub outputs: BuildOutputs,
-    /// The member that has built them.
     pub builder: BuildingMember,
     /// The cache that serves the outputs.
     pub cache: CacheName,
@@ -115,7 +110,6 @@ pub enum BuildEndEvent {
     Ended,
     /// The outputs are in the store.
     Fetched,
-    /// The fetch of the outputs failed.
     NotFetched,
 }
 
@@ -137,7 +131,6 @@ pub struct BuildView {
     pub path: Option<StorePath>,
     /// The member that builds it; `None` for this machine.
     pub member: Option<String>,
-    /// How long it has run.
     pub seconds: u64,
     /// Whether this machine waits for it.
     pub is_awaited: bool,

@@ -16,7 +16,6 @@ pub struct CacheView {
     pub public: bool,
     /// The priority in `nix-cache-info`; Nix queries lower values first.
     pub priority: i32,
-    /// The store directory its paths live in.
     pub store_dir: String,
     /// Public key that new paths are signed with, `name:base64`.
     pub public_key: String,
@@ -89,7 +88,6 @@ pub struct RetiringKey {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct CacheCreateRequest {
-    /// Name of the new cache; must be free.
     pub name: CacheName,
     /// Settings that differ from the defaults.
     #[serde(default)]
@@ -103,10 +101,8 @@ pub struct CacheCreateRequest {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct CachePatch {
-    /// See [`CacheView::public`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub public: Option<bool>,
-    /// See [`CacheView::priority`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub priority: Option<i32>,
     /// See [`CacheView::store_dir`]. Refused once the cache holds a path.
@@ -118,7 +114,6 @@ pub struct CachePatch {
     /// Replaces [`CacheView::upstream_key_names`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub upstream_key_names: Option<Vec<String>>,
-    /// See [`CacheView::cache_everything`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cache_everything: Option<bool>,
     /// Replaces [`CacheView::require_signed_by`].
@@ -128,10 +123,8 @@ pub struct CachePatch {
     /// the node may write that name. Sharing cannot be undone, and `public` cannot be changed afterwards.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shared: Option<bool>,
-    /// See [`CacheView::retention_period`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retention_period: Option<RetentionPeriod>,
-    /// See [`CacheView::keep_references`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keep_references: Option<bool>,
     /// See [`CacheView::tenant`]. A token that may create only some names cannot choose: its caches are a tenant's.

@@ -59,13 +59,10 @@ pub struct ClusterInitRequest {
     pub name: Option<String>,
 }
 
-/// The cluster that [`ClusterInitRequest`] created.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterInitReply {
-    /// The cluster's permanent id.
     #[serde(with = "text")]
     pub cluster: ClusterId,
-    /// The cluster's display name.
     pub name: String,
 }
 
@@ -90,7 +87,6 @@ pub struct InviteRequest {
     pub uses: Option<u32>,
 }
 
-/// A ticket.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InviteReply {
     /// The ticket, one word. Anyone holding it can join, so `Debug` omits it.
@@ -103,7 +99,6 @@ impl Debug for InviteReply {
     }
 }
 
-/// Joins the cluster of a ticket.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct JoinRequest {
@@ -168,12 +163,9 @@ pub fn ticket_write_patterns(text: &str) -> Vec<String> {
 /// Result of joining. Peers connect afterwards; [`PeerView`]s show them.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JoinReply {
-    /// The cluster.
     #[serde(with = "text")]
     pub cluster: ClusterId,
-    /// The cluster's display name.
     pub name: String,
-    /// The member that let this node in.
     #[serde(with = "text")]
     pub admitted_by: NodeId,
     /// Its caches that this node may read, ordered by name.
@@ -212,20 +204,15 @@ pub struct JoinedCache {
     pub substituter: String,
 }
 
-/// A renamed cache.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RenamedCache {
-    /// The old name.
     pub from: CacheName,
-    /// The new name.
     pub to: CacheName,
 }
 
-/// Options for leaving the cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct LeaveRequest {
-    /// Leave even if that deletes the cluster key.
     pub delete_cluster_key: bool,
 }
 
@@ -252,15 +239,12 @@ pub struct LeaveReply {
 /// The cluster, as this node sees it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterView {
-    /// The cluster's permanent id.
     #[serde(with = "text")]
     pub cluster: ClusterId,
-    /// The cluster's display name.
     pub name: String,
     /// This node.
     #[serde(with = "text")]
     pub node: NodeId,
-    /// This node's role.
     pub role: Role,
     /// When this node's certificate expires. It is renewed well ahead if an administrator is reachable.
     pub certificate_expires: u64,
@@ -276,7 +260,6 @@ pub struct ClusterView {
     pub lasting: bool,
     /// Whether this node is an administrator.
     pub issuer: bool,
-    /// Whether its role is [`Role::Keeper`].
     pub keeper: bool,
     /// Known members, including this node and excluding members that left.
     pub members: u64,
@@ -299,7 +282,6 @@ pub struct ClusterView {
     pub bucket: Option<super::bucket::BucketView>,
 }
 
-/// A cache of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterCache {
     /// Its name on this node.
@@ -311,7 +293,6 @@ pub struct ClusterCache {
     pub public_keys: Vec<String>,
     /// Whether reading it from this node needs no token.
     pub public: bool,
-    /// Whether this node may write it.
     pub writable: bool,
     /// Whether this node gets no signing key, so that other members sign its pushes.
     #[serde(default, skip_serializing_if = "is_default")]
@@ -321,7 +302,6 @@ pub struct ClusterCache {
     pub readers: u64,
 }
 
-/// Size of the replicated logs on this node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicatedLogSize {
     /// Segments, over all members.
@@ -333,7 +313,6 @@ pub struct ReplicatedLogSize {
 /// Cluster summary for `status`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterStatus {
-    /// The cluster's display name.
     pub name: String,
     /// Known members, including this node and excluding members that left.
     pub members: u64,
@@ -421,7 +400,6 @@ pub enum CopyShortageCause {
     NoRoom,
 }
 
-/// Evidence that this node was revoked.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RevocationEvidence {
     /// Time of the revocation signed by the cluster key, if this node has it. Without this proof,
@@ -432,10 +410,8 @@ pub struct RevocationEvidence {
     pub said_by: Vec<RevocationReporter>,
 }
 
-/// A member that reported this node as revoked.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RevocationReporter {
-    /// The member's id.
     #[serde(with = "text")]
     pub node: NodeId,
     /// The member's self-reported name.
@@ -443,7 +419,6 @@ pub struct RevocationReporter {
     pub name: Option<String>,
 }
 
-/// Result of revoking a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RevokeReply {
     /// Tickets the node joined with that had uses left and are now withdrawn.
@@ -463,7 +438,6 @@ pub struct RevokeReply {
     /// Whether there are other members, and none of them has received the revocation yet.
     #[serde(default, skip_serializing_if = "is_default")]
     pub unheard: bool,
-    /// The paths that have no copy now.
     #[serde(default, skip_serializing_if = "is_default")]
     pub without_copy: LostPaths,
     /// See [`ClusterStatus::lacks_keeper`].
@@ -474,7 +448,6 @@ pub struct RevokeReply {
 /// The paths that no member has, whether online or not, and that neither the bucket nor an upstream has.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LostPaths {
-    /// Their number.
     pub count: u64,
     /// Up to 1,000 of them.
     pub paths: Vec<LostPath>,
@@ -486,9 +459,7 @@ pub struct LostPaths {
 /// A path that a cache lists, and cannot serve.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LostPath {
-    /// The cache.
     pub cache: CacheName,
-    /// The path.
     pub path: StorePath,
 }
 
@@ -496,7 +467,6 @@ pub struct LostPath {
 /// Revoked nodes are not listed.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct PeerView {
-    /// The peer's id.
     #[serde(with = "text")]
     pub node: NodeId,
     /// The peer's self-reported name.
@@ -523,18 +493,14 @@ pub struct PeerView {
     /// Whether it is relayed, and too old to exchange paths that way.
     #[serde(default, skip_serializing_if = "is_default")]
     pub needs_upgrade: bool,
-    /// The peer's role.
     pub role: Role,
     /// Caches that it may read, as name patterns.
     #[serde(default)]
     pub read: Vec<String>,
-    /// Caches that it may write.
     #[serde(default)]
     pub write: Vec<String>,
-    /// Whether it gets no signing keys.
     #[serde(default, skip_serializing_if = "is_default")]
     pub no_key: bool,
-    /// Whether it is an administrator.
     #[serde(default)]
     pub admin: bool,
     /// Whether the peer was granted wider rights and has not applied them yet.
@@ -586,7 +552,6 @@ pub struct PeerView {
     /// Whether its state is [`PeerState::not_dialed`].
     #[serde(default, skip_serializing_if = "is_default")]
     pub not_dialed: bool,
-    /// The peer's state.
     #[serde(flatten)]
     pub state: PeerState,
     /// When the peer's certificate expires.
@@ -602,7 +567,6 @@ impl PeerView {
         self.not_dialed || self.state == PeerState::not_dialed()
     }
 
-    /// Describes the route for a user.
     pub fn route_text(&self) -> Option<String> {
         let via = self.via_name.as_deref().unwrap_or("a member");
         Some(match self.route? {
@@ -625,13 +589,10 @@ pub enum PeerRoute {
     OutOfReach,
 }
 
-/// The state of another member.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "state", rename_all = "snake_case")]
 pub enum PeerState {
-    /// Connected.
     Connected,
-    /// Not connected.
     Away {
         /// The error of the last connection attempt, if it failed.
         #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -644,9 +605,7 @@ pub enum PeerState {
     },
     /// Temporarily banned for misbehaviour.
     Banned {
-        /// When the ban ends.
         banned_until: u64,
-        /// The reason for the ban.
         reason: String,
     },
 }
@@ -670,7 +629,6 @@ impl PeerState {
     }
 }
 
-/// The side that opened a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ConnectionDirection {
@@ -680,7 +638,6 @@ pub enum ConnectionDirection {
     Outbound,
 }
 
-/// A node's role in its cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Role {
@@ -725,7 +682,6 @@ impl Display for Role {
 /// Most patterns in one list of an [`InviteRequest`].
 pub const PATTERNS_MAX: usize = 16;
 
-/// Restores a cluster onto this node from the bucket.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RestoreFromBucketRequest {
@@ -736,13 +692,10 @@ pub struct RestoreFromBucketRequest {
     pub cluster: Option<String>,
 }
 
-/// Result of a rebuild.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoreFromBucketReply {
-    /// The cluster.
     #[serde(with = "text")]
     pub cluster: ClusterId,
-    /// The cluster's display name.
     pub name: String,
     /// Logs of members that were found.
     pub logs: u64,
@@ -754,7 +707,6 @@ pub struct RestoreFromBucketReply {
     /// Private caches whose key is not in the bucket.
     #[serde(default)]
     pub unopened: u64,
-    /// Local caches that were renamed.
     #[serde(default)]
     pub renamed: Vec<RenamedCache>,
     /// Empty local caches that were replaced.
@@ -764,14 +716,12 @@ pub struct RestoreFromBucketReply {
     pub caches: Vec<RebuiltCache>,
 }
 
-/// A cache of a cluster that was rebuilt.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RebuiltCache {
     /// Its name on this node.
     pub name: CacheName,
     /// The key that its paths are signed with.
     pub public_key: String,
-    /// The substituter URL for Nix.
     pub substituter: String,
     /// Paths whose NARs are in the bucket.
     pub paths: u64,

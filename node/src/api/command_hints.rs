@@ -11,7 +11,6 @@ use crate::api::inspect::Problem;
 /// How a user runs the program, and reaches one node with it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ShellContext {
-    /// Where the node runs.
     pub location: NodeLocation,
     /// The options that select the node, each after a space.
     pub options: String,
@@ -21,7 +20,6 @@ pub struct ShellContext {
     pub root_options: String,
 }
 
-/// Where a node runs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum NodeLocation {
     /// It is this machine's service, whose admin token only root can read.
@@ -45,7 +43,6 @@ impl ShellContext {
         }
     }
 
-    /// The command line that runs the program with `arguments`.
     pub fn command(&self, arguments: &str) -> String {
         let (program, options) = if self.needs_root(arguments) {
             (self.root_program.as_str(), &self.root_options)
@@ -85,7 +82,6 @@ impl ShellContext {
         spans.join("`")
     }
 
-    /// Applies [`ShellContext::adapt_commands`] to the detail and the hint of each problem.
     pub fn adapt_problems(&self, problems: &mut [Problem]) {
         for problem in problems {
             problem.detail = self.adapt_commands(&problem.detail);

@@ -94,7 +94,6 @@ impl MissReason {
     ];
 }
 
-/// A path that the node serves.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct ServedPath {
     /// The source, in words.

@@ -16,7 +16,6 @@ macro_rules! kinds {
                 match self { $(ErrorKind::$kind => stringify!($kind),)* }
             }
 
-            /// The HTTP status of the answer.
             pub fn status(self) -> u16 {
                 match self { $(ErrorKind::$kind => $status,)* }
             }

@@ -21,7 +21,6 @@ pub struct GcRequest {
 /// Result of a collection or its dry run.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GcReply {
-    /// Whether nothing was changed.
     pub dry_run: bool,
     /// Expired paths, by cache. In a shared cache they are removed on all nodes.
     #[serde(default)]
@@ -32,11 +31,9 @@ pub struct GcReply {
     /// Caches in which no path expires for now, each with the reason.
     #[serde(default)]
     pub held_back: Vec<SuspendedExpiry>,
-    /// Paths evicted because of the size cap.
     pub evicted_paths: u64,
     /// NARs that no path names any more.
     pub dropped_nars: u64,
-    /// Packs that were deleted entirely.
     pub deleted_packs: u64,
     /// Packs whose live part was copied into a new one.
     pub rewritten_packs: u64,
@@ -48,7 +45,6 @@ pub struct GcReply {
     pub bytes_before: u64,
     /// Bytes of packs after.
     pub bytes_after: u64,
-    /// How long it took.
     pub millis: u64,
     /// Result of collecting the bucket; absent if this node does not collect a bucket.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -69,10 +65,8 @@ pub struct GcStatus {
     /// Progress of the running disk collection, or the totals of the last one.
     #[serde(default)]
     pub progress: GcProgress,
-    /// The last successful collection.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last: Option<GcRun<GcReply>>,
-    /// Set if the last collection failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failed: Option<GcFailure>,
     /// Absent if this node does not collect a bucket.
@@ -94,40 +88,29 @@ pub struct GcProgress {
 /// Results of this node's bucket collections since startup.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BucketGcStatus {
-    /// When the next collection is due.
     pub next_at: u64,
     /// The last collection that ended without error, even if it was stopped.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last: Option<GcRun<bucket::BucketGcReply>>,
-    /// Set if the last collection failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failed: Option<GcFailure>,
 }
 
-/// A finished garbage collection.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GcRun<Reply> {
-    /// When it ended.
     pub at: u64,
-    /// The result.
     pub reply: Reply,
 }
 
-/// A collection that failed.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GcFailure {
-    /// Time of the failure.
     pub at: u64,
-    /// The error message.
     pub why: String,
 }
 
-/// The expired paths of a cache.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExpiredPaths {
-    /// The cache.
     pub cache: CacheName,
-    /// Number of expired paths.
     pub paths: u64,
     /// In a dry run, the first [`EXPIRED_LISTED_MAX`] of them.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -139,9 +122,7 @@ pub struct ExpiredPaths {
 /// The paths of a cache that expire unless they are used again or pinned.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExpiringPaths {
-    /// The cache.
     pub cache: CacheName,
-    /// Their number.
     pub paths: u64,
     /// When the first of them is due.
     pub first_at: u64,
@@ -149,12 +130,9 @@ pub struct ExpiringPaths {
     pub last_at: u64,
 }
 
-/// A cache in which expiry is suspended.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SuspendedExpiry {
-    /// The cache.
     pub cache: CacheName,
-    /// The reason.
     pub why: String,
 }
 

@@ -7,7 +7,6 @@ use crate::api::own_builds::UnreplicatedBuilds;
 /// Something that is wrong now.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Problem {
-    /// How bad it is.
     pub severity: Severity,
     /// A sentence without its full stop. The node puts nothing private into it.
     pub title: String,
@@ -30,7 +29,6 @@ pub enum Severity {
 }
 
 impl Severity {
-    /// Creates a problem of this severity.
     pub fn of(
         self,
         title: impl Into<String>,

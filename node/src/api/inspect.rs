@@ -27,7 +27,6 @@ use crate::api::rights::Rights;
 /// A description of the node, limited to what the caller may see.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct NodeSummary {
-    /// The version of the program.
     pub version: String,
     /// The node's clock.
     pub now: u64,
@@ -56,7 +55,6 @@ pub struct NodeSummary {
 /// A cache, with the rights of the caller's token.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct ReadableCache {
-    /// The cache.
     #[serde(flatten)]
     pub view: CacheView,
     /// The retention period in force; `None` is for ever.
@@ -97,7 +95,6 @@ pub struct UsageByReason {
 /// Some paths, and the sum of their `.nar.zst` lengths.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PathTotals {
-    /// Their number.
     pub paths: u64,
     /// The sum of their lengths, without deduplication.
     pub file_bytes: u64,
@@ -185,7 +182,6 @@ pub struct PathLifetime {
     /// of its hour, which may be in the future. Older nodes omit this field.
     #[serde(default)]
     pub last_used_at: Option<u64>,
-    /// When it expires.
     pub expiry: PathExpiry,
 }
 

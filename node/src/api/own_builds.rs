@@ -18,7 +18,6 @@ use crate::api::defaults::is_default;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct UnreplicatedBuilds {
-    /// The number of paths that are only here.
     pub only_here_paths: u64,
     /// The size of their NARs.
     pub only_here_bytes: u64,
@@ -79,7 +78,6 @@ pub enum OnlyHereReason {
 /// A request to find out which pushed paths are not safely copied.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicationQuery {
-    /// The cache.
     pub cache: CacheName,
     /// At most [`PLAN_PATHS_MAX`](super::PLAN_PATHS_MAX) paths. Their references in the cache count too.
     /// `None` means all paths that were pushed to the node.
@@ -144,7 +142,6 @@ impl UnreplicatedBuilds {
         self.because = parts.join(", ");
     }
 
-    /// The number of paths that have one of these reasons.
     pub fn count(&self, reasons: &[OnlyHereReason]) -> u64 {
         let counts = reasons.iter().filter_map(|reason| self.reasons.get(reason));
         counts.sum()
@@ -175,7 +172,6 @@ pub struct DroppedBuildCounts {
     pub collected: u64,
     /// Their pushes had failed for a week.
     pub too_old: u64,
-    /// The queue or its disk was full.
     pub queue_full: u64,
     /// They were reserved by `attic-node exec` for a private cache, and no such cache has got them.
     pub reserved: u64,

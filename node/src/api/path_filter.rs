@@ -22,7 +22,6 @@ pub struct PathFilter {
 /// The file in which the push queue's worker tells the node where and how it pushes the queued paths.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QueuePushTarget {
-    /// The cache that it pushes to.
     pub cache: CacheName,
     /// The paths that it leaves out.
     pub filter: PathFilter,
@@ -31,16 +30,13 @@ pub struct QueuePushTarget {
     pub packages_only: bool,
 }
 
-/// Why a filter matches a path.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FilterMatch {
-    /// Its name matches this pattern.
     Name(NamePattern),
     /// Its NAR has this many bytes.
     Size(u64),
 }
 
-/// Why a path is left out.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PathExclusion {
     /// The matching path that the excluded path needs; `None` if the excluded path itself matches.
@@ -63,7 +59,6 @@ pub enum PathAvailability {
 }
 
 impl PathFilter {
-    /// Whether it excludes nothing.
     pub fn is_empty(&self) -> bool {
         self.exclude.is_empty() && self.size_max.is_none()
     }
@@ -175,7 +170,6 @@ impl UpstreamKeys {
         }
     }
 
-    /// Whether one of the keys has this name.
     pub fn has_name(&self, name: &str) -> bool {
         self.keys.keys().iter().any(|key| key.name() == name)
             || self.names.iter().any(|known| known == name)

@@ -55,7 +55,6 @@ pub enum PageProjection {
     Names,
 }
 
-/// One published path.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PathView {
     /// Store path, signatures and other metadata.
@@ -76,7 +75,6 @@ pub struct PathView {
 /// Where a path is stored.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PathCopies {
-    /// Whether this node stores it.
     pub here: bool,
     /// The names of the other members that store it, connected or not.
     pub holders: Vec<String>,
@@ -111,11 +109,9 @@ pub struct RemoveRequest {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PathsByPusherRequest {
-    /// The token subject.
     pub subject: String,
 }
 
-/// The paths a subject is known to have pushed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PathsByPusherReply {
     /// May include paths that were since removed, or that others pushed first.
@@ -152,16 +148,12 @@ pub struct RemoveReply {
     pub unheard: bool,
 }
 
-/// A path that a pin keeps.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PinnedPath {
-    /// The path.
     pub path: StorePath,
     /// The name of one pin whose closure contains it. Empty if the caller may not see that pin.
     pub pin: String,
 }
 
-/// Most paths in one [`PathPage`].
 pub const PATHS_PAGE_MAX: usize = 4096;
-/// Most hashes in one [`RemoveRequest`].
 pub const REMOVE_MAX: usize = 65_536;

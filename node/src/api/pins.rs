@@ -14,7 +14,6 @@ pub struct PinView {
     pub path: StorePath,
     /// How many revisions of this name are kept.
     pub keep: u32,
-    /// When it was set.
     pub created_at: u64,
     /// Whether the cache's readers can get the path at `/{cache}/pins/{pin}`.
     #[serde(default)]

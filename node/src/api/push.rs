@@ -47,11 +47,9 @@ impl PlanRequest {
     }
 }
 
-/// One path of a plan.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PlanPath {
-    /// Hash part of the store path.
     pub hash: StorePathHash,
     /// The NAR hash according to the client's Nix.
     pub nar_hash: NarHash,
@@ -100,7 +98,6 @@ pub struct PushPlanReply {
     pub public_upstream_keys: Vec<String>,
     /// Push paths regardless of their signatures.
     pub cache_everything: bool,
-    /// Store directory the cache is for.
     pub store_dir: String,
     /// Key the cache signs with, text form.
     pub public_key: String,
@@ -125,7 +122,6 @@ pub struct PushPlanReply {
     /// Whether this push could make private paths public. A [`PrivatePathsQuery`] finds them.
     #[serde(default, skip_serializing_if = "is_default")]
     pub check_private: bool,
-    /// Whether the cache is private.
     #[serde(default, skip_serializing_if = "is_default")]
     pub is_private: bool,
     /// Why a push would not reach the other members now. Automatic pushes wait until that reason is gone.
@@ -174,7 +170,6 @@ pub struct PrivatePathsQuery {
     pub private_keys: Vec<PublicKey>,
 }
 
-/// The response to a [`PrivatePathsQuery`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged)]
 pub enum PrivatePathsReply {
@@ -217,7 +212,6 @@ pub struct SessionGrant {
     pub takes_build_times: bool,
 }
 
-/// Result of uploading chunk records.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChunksReply {
     /// Records read, verified and stored. Those stored before are counted too.
@@ -260,17 +254,13 @@ pub struct CommitReply {
     pub results: Vec<CommitResult>,
 }
 
-/// Result for one path.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CommitResult {
-    /// The path's hash part.
     pub path: StorePathHash,
-    /// The outcome.
     #[serde(flatten)]
     pub outcome: CommitOutcome,
 }
 
-/// Outcome of one path of a commit.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "status", rename_all = "snake_case")]
 pub enum CommitOutcome {
@@ -300,5 +290,4 @@ pub enum CommitOutcome {
 pub const PLAN_PATHS_MAX: usize = 8192;
 /// Most chunk ids that a session holds in lists of paths to commit.
 pub const LISTED_MAX: usize = attic_store::manifest::CHUNKS_MAX;
-/// Most paths in one [`CommitRequest`].
 pub const COMMIT_PATHS_MAX: usize = 4096;

@@ -10,7 +10,6 @@ use crate::api::text;
 /// A member's first push of a path. All members report the same values for it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PusherView {
-    /// The member's id.
     #[serde(with = "text")]
     pub node: NodeId,
     /// The member's self-reported name, which is not verified.
@@ -22,7 +21,6 @@ pub struct PusherView {
     /// The user name in the token with which a client pushed the path to that member.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub subject: Option<String>,
-    /// The time of the push.
     pub at: u64,
     /// How long the build took, if the pusher knew.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -32,9 +30,7 @@ pub struct PusherView {
 /// A store path that has the same name as a queried one, but another hash, because it was built from other inputs.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct SameNamePath {
-    /// The path.
     pub path: StorePath,
-    /// The derivation that has built it.
     pub deriver: Option<StorePath>,
     /// Its first push; `None` if that is unknown.
     pub pushed_by: Option<PusherView>,
@@ -62,7 +58,6 @@ pub struct MemberPushes {
 /// A candidate for resolving a node name or an id prefix that a user has typed.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct KnownNode {
-    /// Its id.
     #[serde(with = "text")]
     pub node: NodeId,
     /// A name that it has had.

@@ -15,7 +15,6 @@ use crate::api::defaults::is_default;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Rights {
-    /// Read the cache.
     #[serde(rename = "r", with = "flag", skip_serializing_if = "is_default")]
     pub pull: bool,
     /// Add paths.
@@ -24,7 +23,6 @@ pub struct Rights {
     /// Remove paths.
     #[serde(rename = "d", with = "flag", skip_serializing_if = "is_default")]
     pub delete: bool,
-    /// Create the cache.
     #[serde(rename = "cc", with = "flag", skip_serializing_if = "is_default")]
     pub create: bool,
     /// Change settings other than retention.
@@ -33,7 +31,6 @@ pub struct Rights {
     /// Change retention.
     #[serde(rename = "cq", with = "flag", skip_serializing_if = "is_default")]
     pub configure_retention: bool,
-    /// Destroy the cache.
     #[serde(rename = "cd", with = "flag", skip_serializing_if = "is_default")]
     pub destroy: bool,
     /// Set and remove pins. attic has no such right.
@@ -42,13 +39,10 @@ pub struct Rights {
 }
 
 impl Rights {
-    /// All rights.
     pub const ALL: Rights = Rights::uniform(true);
 
-    /// No rights.
     pub const NONE: Rights = Rights::uniform(false);
 
-    /// Only the right to read.
     pub const PULL: Rights = Rights {
         pull: true,
         ..Rights::NONE
@@ -67,17 +61,14 @@ impl Rights {
         }
     }
 
-    /// Whether any right is granted.
     pub fn has_any(self) -> bool {
         self != Self::default()
     }
 
-    /// The union of both sets of rights.
     pub fn or(self, other: Self) -> Self {
         self.combined(other, |one, other| one || other)
     }
 
-    /// The intersection of both sets of rights.
     pub fn and(self, other: Self) -> Self {
         self.combined(other, |one, other| one && other)
     }
@@ -105,7 +96,6 @@ impl Rights {
 pub struct CacheRights(Vec<(CachePattern, Rights)>);
 
 impl CacheRights {
-    /// Most entries.
     pub const LEN_MAX: usize = 256;
 
     /// Builds a list in which rights add up, as a user expects, although a lookup uses only one entry: each pattern
@@ -129,7 +119,6 @@ impl CacheRights {
         (sorted.len() <= Self::LEN_MAX).then_some(Self(sorted))
     }
 
-    /// The rights on `cache`.
     pub fn for_cache(&self, cache: &CacheName) -> Rights {
         let mut entries = self.0.iter();
         let exact = entries.find(|(pattern, _)| pattern.as_str() == cache.as_str());

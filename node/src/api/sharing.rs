@@ -41,7 +41,6 @@ pub struct SharingStatus {
 /// The state of this machine's Nix store.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoreOfferStatus {
-    /// Whether it is shared.
     #[serde(flatten)]
     pub state: ShareState,
     /// The current pause, if any. It reduces the machine's load, so it is set even if the store is not shared.
@@ -89,22 +88,18 @@ pub struct PrivateBuildReservation {
 pub struct UnofferedReference {
     /// The newest build that needs it.
     pub build: StorePath,
-    /// The reference.
     pub reference: StorePath,
     /// Why it is not offered.
     pub offer: PathOfferStatus,
 }
 
-/// Whether a Nix store is shared.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "state", rename_all = "snake_case")]
 pub enum ShareState {
     /// Not shared, and the operator was not asked yet.
     #[default]
     Undecided,
-    /// Not shared.
     Off,
-    /// Shared.
     On,
     /// Paused by `share pause`.
     Paused {
@@ -119,7 +114,6 @@ pub enum ShareState {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ShareChange {
-    /// Turns sharing on or off.
     Share(bool),
     /// Includes local builds, or leaves them out.
     Builds(bool),
@@ -128,7 +122,6 @@ pub enum ShareChange {
         /// `None` means until it is resumed.
         seconds: Option<u64>,
     },
-    /// Ends a pause.
     Resume,
 }
 

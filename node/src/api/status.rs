@@ -8,10 +8,8 @@ use crate::api::own_builds::DroppedBuildCounts;
 use crate::api::usage::StoreUsage;
 use crate::api::{bucket, builds, health, inspect, own_builds, sharing};
 
-/// Status of a running node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeStatus {
-    /// Version of the running program.
     pub version: String,
     /// The node's libp2p peer id, in its text form.
     pub peer_id: String,
@@ -25,9 +23,7 @@ pub struct NodeStatus {
     pub ready: bool,
     /// Resident memory of the process, if available.
     pub rss_bytes: Option<u64>,
-    /// Client connections open now.
     pub connections: u64,
-    /// Push sessions open now.
     pub push_sessions: u64,
     /// Narinfo requests served from this node, a peer or an upstream since startup.
     pub narinfo_hits: u64,
@@ -35,12 +31,9 @@ pub struct NodeStatus {
     pub narinfo_misses: u64,
     /// NAR bytes sent since startup (compressed as sent).
     pub nar_bytes_sent: u64,
-    /// Storage usage.
     pub store: StoreUsage,
-    /// The node's cluster, if any.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster: Option<ClusterStatus>,
-    /// The shared bucket, if configured.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bucket: Option<bucket::BucketView>,
     /// The upstreams, in configuration order.
@@ -49,7 +42,6 @@ pub struct NodeStatus {
     /// Everything that is wrong now, worst first.
     #[serde(default)]
     pub problems: Vec<inspect::Problem>,
-    /// Bytes sent to clients, by origin.
     #[serde(default)]
     pub sent: inspect::SentBytesByOrigin,
     /// Bytes that members did not have to send, because they sent only the difference from an older NAR.
@@ -64,7 +56,6 @@ pub struct NodeStatus {
     /// The state of `build-once`, with which members avoid repeating each other's builds.
     #[serde(default)]
     pub builds: builds::BuildsStatus,
-    /// The time of the next garbage collection.
     #[serde(default)]
     pub next_collection_at: u64,
     /// The time by the node's clock.

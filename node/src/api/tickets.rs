@@ -23,7 +23,6 @@ pub struct TicketView {
     /// How many more nodes it admits; absent if there is no limit.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub uses_left: Option<u32>,
-    /// The role that it gives.
     pub role: Role,
     /// Patterns of the caches that a node which joins with it may read.
     pub read: Vec<String>,
@@ -54,10 +53,8 @@ impl Debug for TicketRevoke {
     }
 }
 
-/// Result of withdrawing a ticket.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TicketRevokeReply {
-    /// The ticket.
     #[serde(with = "text")]
     pub id: NodeId,
     /// The members that may still admit nodes with this ticket.
@@ -67,7 +64,6 @@ pub struct TicketRevokeReply {
 /// A member that does not know of a ticket's withdrawal yet, or is too old to apply it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnawareMember {
-    /// Its id.
     #[serde(with = "text")]
     pub node: NodeId,
     /// Its self-reported name.
@@ -77,7 +73,6 @@ pub struct UnawareMember {
     pub too_old: bool,
 }
 
-/// The [`TicketView::id`] of a ticket.
 pub fn ticket_id(text: &str) -> Result<NodeId, String> {
     match text.trim().parse::<Ticket>() {
         Ok(ticket) => Ok(ticket.key().id()),

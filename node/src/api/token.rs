@@ -10,15 +10,12 @@ pub use attic_p2p::membership::scopes::CachePattern;
 
 pub use crate::api::rights::{CacheRights, Rights};
 
-/// Issues a token.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TokenCreateRequest {
     /// A human-readable name for the token's user; tokens can be revoked by subject.
     pub subject: String,
-    /// Lifetime in seconds.
     pub validity_seconds: u64,
-    /// The rights granted.
     pub caches: CacheRights,
 }
 
@@ -35,14 +32,12 @@ pub struct TokenCreateReply {
 /// A token that may only pull, and that becomes invalid with the token from which it was derived.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct DerivedTokenReply {
-    /// The bearer token.
     pub token: String,
 }
 
 /// The metadata a node stores for a token.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TokenView {
-    /// The token's id.
     pub id: TokenId,
     /// The name of the token's user.
     pub subject: String,
@@ -50,18 +45,15 @@ pub struct TokenView {
     pub issued_at: u64,
     /// Seconds since 1970.
     pub expires_at: u64,
-    /// The rights granted.
     pub caches: CacheRights,
     /// Time of revocation, in seconds since 1970.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revoked_at: Option<u64>,
 }
 
-/// The target of a revocation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum TokenRevoke {
-    /// The token with this id.
     Id(TokenId),
     /// All tokens issued to this subject so far, by any issuer.
     Subject(String),
@@ -110,18 +102,15 @@ pub struct TokenReport {
 pub struct TokenId([u8; 16]);
 
 impl TokenId {
-    /// The id of the token with this text.
     pub fn of(token: &str) -> Self {
         let hash = blake3::hash(token.trim().as_bytes());
         Self(*hash.as_bytes().first_chunk().expect("16 of 32 bytes"))
     }
 
-    /// The id with these bytes.
     pub const fn from_bytes(bytes: [u8; 16]) -> Self {
         Self(bytes)
     }
 
-    /// Its bytes.
     pub const fn as_bytes(&self) -> &[u8; 16] {
         &self.0
     }

@@ -6,7 +6,6 @@ use serde::{Deserialize, Serialize};
 use crate::api::defaults::is_default;
 use crate::api::inspect;
 
-/// Usage of the node's store.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoreUsage {
     /// Bytes on disk, as counted against the size cap.
@@ -17,7 +16,6 @@ pub struct StoreUsage {
     /// Free bytes on the data directory's file system, if available.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub free_bytes: Option<u64>,
-    /// The number of packs.
     pub packs: u64,
     /// The approximate number of chunks.
     pub chunks: u64,
@@ -41,10 +39,8 @@ pub struct UsageReply {
     pub caches: Vec<CacheUsage>,
 }
 
-/// Usage of one cache.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CacheUsage {
-    /// Its name.
     pub name: CacheName,
     /// Published paths.
     pub paths: u64,

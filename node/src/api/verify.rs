@@ -12,16 +12,13 @@ pub struct VerifyRequest {
     pub repair: bool,
 }
 
-/// Result of a verification.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VerifyReply {
-    /// Packs read.
     pub packs: u64,
     /// Records read from them.
     pub records: u64,
     /// Bytes read from them.
     pub bytes: u64,
-    /// NARs hashed.
     pub nars: u64,
     /// Corrupt records that are still referenced.
     pub damaged_records: u64,
@@ -34,18 +31,15 @@ pub struct VerifyReply {
     pub damaged: Vec<DamagedNar>,
     /// NARs that were damaged and are intact again.
     pub healed_nars: u64,
-    /// How long it took.
     pub millis: u64,
 }
 
 /// One NAR that cannot be served.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DamagedNar {
-    /// The NAR's hash.
     pub nar_hash: NarHash,
     /// Paths that need it, as `cache/path`: push them again to heal it.
     pub paths: Vec<String>,
 }
 
-/// Most entries of [`VerifyReply::damaged`].
 pub const DAMAGED_LISTED_MAX: usize = 1000;

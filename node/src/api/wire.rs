@@ -16,11 +16,9 @@ use super::CommitRequest;
 
 /// Most chunk ids or proofs in one `missing` request.
 pub const IDS_MAX: usize = 4096;
-/// Length of a [`ChunkHeader`] in bytes.
 pub const CHUNK_HEADER_LEN: usize = 40;
 /// Longest JSON head of a commit in bytes.
 pub const COMMIT_JSON_MAX: usize = 8 << 20;
-/// Length of a [`ChunkProof`] in bytes.
 pub const CHUNK_PROOF_LEN: usize = 64;
 const ID_LEN: usize = 32;
 const CHUNK_PROOF_CONTEXT: &str = "attic-node possession of one chunk 1";
@@ -39,7 +37,6 @@ pub struct ChunkHeader {
 }
 
 impl ChunkHeader {
-    /// The header's 40 bytes.
     pub fn to_bytes(self) -> [u8; CHUNK_HEADER_LEN] {
         let mut bytes = [0; CHUNK_HEADER_LEN];
         bytes[..ID_LEN].copy_from_slice(self.id.as_bytes());
@@ -92,14 +89,12 @@ pub fn parse_ids(body: &[u8]) -> Result<Vec<ChunkId>, WireError> {
 /// **Shape**: id (32 bytes), then BLAKE3 of the plain bytes under a key derived from the challenge (32 bytes).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ChunkProof {
-    /// The chunk's id.
     pub id: ChunkId,
     /// Compared in constant time.
     proof: blake3::Hash,
 }
 
 impl ChunkProof {
-    /// The proof for the chunk `id`, whose bytes are `plain`, under `challenge`.
     pub fn new(challenge: &[u8; 32], id: ChunkId, plain: &[u8]) -> Self {
         let key = blake3::derive_key(CHUNK_PROOF_CONTEXT, challenge);
         let proof = blake3::keyed_hash(&key, plain);
@@ -189,7 +184,6 @@ pub fn parse_commit(body: &[u8]) -> Result<(CommitRequest, Vec<Vec<ChunkId>>), W
 pub struct PossessionHasher(Box<blake3::Hasher>);
 
 impl PossessionHasher {
-    /// An empty proof under `challenge`.
     pub fn new(challenge: &[u8; 32]) -> Self {
         Self(Box::new(blake3::Hasher::new_keyed(challenge)))
     }
@@ -211,28 +205,22 @@ impl PossessionHasher {
     }
 }
 
-/// A malformed body.
 #[derive(Debug, Error)]
 pub enum WireError {
-    /// The body is shorter than declared.
     #[error("body is truncated")]
     Truncated,
     /// More ids than the paths of a commit need.
     #[error("{0} chunk ids too many")]
     SurplusIds(usize),
-    /// Not a whole number of ids.
     #[error("{0} bytes are not a whole number of chunk ids")]
     IdsLength(usize),
-    /// Not a whole number of proofs.
     #[error("{0} bytes are not a whole number of chunk proofs")]
     ProofsLength(usize),
     /// The bitmap's length does not match the request.
     #[error("bitmap of {0} bytes for {1} chunks")]
     BitmapLength(usize, usize),
-    /// The JSON head of a commit is too long.
     #[error("commit head of {0} bytes")]
     CommitHead(usize),
-    /// The JSON head of a commit cannot be read.
     #[error("commit head")]
     Json(#[from] serde_json::Error),
 }

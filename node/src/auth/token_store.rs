@@ -160,20 +160,16 @@ pub(crate) fn subject_id(subject: &str) -> TokenId {
     TokenId::from_bytes(*hash.first_chunk().expect("16 of 32 bytes"))
 }
 
-/// An error from the token store.
 #[derive(Debug, Error)]
 pub enum TokenStoreError {
-    /// The file cannot be used.
     #[error(transparent)]
     File(#[from] FileError),
-    /// The file is damaged, with the cause.
     #[error(
         "token revocation list {} is damaged ({}): restore it from a backup, or delete it \
          to drop its revocations, then restart the node",
         .0.display(), .1
     )]
     Damaged(PathBuf, String),
-    /// The entry limit is reached.
     #[error("the token store already has {0} entries")]
     Full(usize),
 }

@@ -24,7 +24,6 @@ pub mod roots;
 /// One line of a queue file, as JSON.
 #[derive(Serialize, Deserialize)]
 pub struct QueueRecord {
-    /// The path to push.
     pub path: StorePath,
     /// Its history in the queue.
     #[serde(flatten)]
@@ -48,7 +47,6 @@ pub struct QueueEntry {
     /// Time of the next attempt.
     #[serde(default)]
     pub due: u64,
-    /// Reason for the last failure.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
     /// Why the last attempt has held the path back, if it has.

@@ -36,13 +36,11 @@ use crate::sys::tls::client_config;
 #[derive(Clone)]
 pub struct ReadOnlyBucket(Arc<S3Bucket>);
 
-/// Why a bucket URL cannot be used.
 #[derive(Debug, Error)]
 pub enum BucketUrlError {
     /// It is not `s3://` and a bucket, or has a parameter that is not known.
     #[error("{0:?} is not of the form s3://BUCKET?endpoint=URL&region=REGION")]
     Url(String),
-    /// The options are invalid.
     #[error(transparent)]
     Bucket(#[from] BucketSetupError),
 }

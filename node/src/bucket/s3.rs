@@ -15,7 +15,6 @@ use crate::sys::log::chain;
 /// A local error that prevents using the bucket.
 #[derive(Debug, Error)]
 pub enum BucketSetupError {
-    /// The configuration is invalid.
     #[error("[s3] in the configuration")]
     Options(#[from] S3OptionsError),
     /// An `AWS_…` environment variable is malformed. Only a restart can change that.

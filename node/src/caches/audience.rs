@@ -69,7 +69,6 @@ pub(crate) enum UnknownAudienceCause {
     MissingReadKey,
     /// The node has not read its cluster's logs yet, which say what paths other members have pushed.
     LogsNotRead,
-    /// The node's store cannot be read.
     StoreUnreadable,
 }
 

@@ -11,10 +11,8 @@ use crate::sys::file::FileError;
 /// A cache could not be read or changed.
 #[derive(Debug, Error)]
 pub enum CacheError {
-    /// No cache of this name.
     #[error("cache {0} does not exist")]
     Absent(CacheName),
-    /// The name is taken.
     #[error("cache {0} exists already")]
     Exists(CacheName),
     /// The disk ignores case, and another cache has the files of this name.
@@ -28,7 +26,6 @@ pub enum CacheError {
     /// The settings are too long for the record (at most 8 KiB) that publishes them to the cluster.
     #[error("the keys of cache {0} take more than 8 KiB: require fewer keys, or retire old ones")]
     TooLong(CacheName),
-    /// The name is that of one of the node's own endpoints.
     #[error("no cache can be called {0}: /{0} is an address of the node itself")]
     Reserved(CacheName),
     /// The store directory cannot change, because the cache already has paths.
@@ -45,43 +42,35 @@ pub enum CacheError {
         /// The cache that had it.
         cache: CacheName,
     },
-    /// A key list is too long.
     #[error("{0} keys in one list, at most {KEYS_MAX} are allowed")]
     TooManyKeys(usize),
     /// A store directory given by the user is malformed.
     #[error(transparent)]
     StoreDir(#[from] StorePathError),
-    /// A settings file is malformed.
     #[error(
         "{} holds no settings of a cache: restore it from a backup, or delete it and recreate \
          the cache with `attic-node cache create`, which keeps its key and its paths",
         path.display()
     )]
     Settings {
-        /// The file.
         path: std::path::PathBuf,
         /// Line and reason.
         source: Box<toml::de::Error>,
     },
-    /// A key file is malformed.
     #[error(
         "the secret key of cache {cache} is damaged: restore keys/{cache}.key from a backup, or \
          delete it and caches/{cache}.toml and run `attic-node cache create` to recreate the \
          cache with another key"
     )]
     KeyFile {
-        /// The cache.
         cache: CacheName,
         /// The parse error; does not contain the key.
         source: KeyError,
     },
-    /// A settings file whose name is not a valid cache name.
     #[error("{} is not named after a cache: move it out of that folder", .0.display())]
     StrayFile(std::path::PathBuf),
-    /// A file could not be used.
     #[error(transparent)]
     File(#[from] FileError),
-    /// The store failed.
     #[error(transparent)]
     Store(#[from] StoreError),
 }

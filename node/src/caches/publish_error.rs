@@ -9,7 +9,6 @@ use crate::sys::file::FileError;
 
 #[derive(Clone, Debug, Error)]
 pub(crate) enum PublishError {
-    /// The NAR was not uploaded, or is damaged.
     #[error("its NAR was not uploaded")]
     NarAbsent,
     #[error("{0} does not match the path and its NAR")]
@@ -54,10 +53,8 @@ pub(crate) enum PublishError {
     PrivateHistory(#[source] Arc<FileError>),
     #[error("record the pusher")]
     Pushers(#[source] Arc<std::io::Error>),
-    /// The store failed while checking.
     #[error(transparent)]
     Store(Arc<StoreError>),
-    /// The store failed to commit the batch.
     #[error(transparent)]
     Commit(Arc<StoreError>),
 }

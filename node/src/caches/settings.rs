@@ -148,11 +148,9 @@ const DEFAULT_PRIORITY: i32 = 30;
 
 /// Longer periods are clamped so time arithmetic cannot overflow.
 const RETENTION_MAX: Duration = Duration::from_secs(1000 * 365 * 24 * 60 * 60);
-/// Most keys in one list of settings.
 pub(crate) const KEYS_MAX: usize = 64;
 
 impl CacheSettings {
-    /// The old keys that have expired at `now`.
     pub(crate) fn expired_keys(&self, now: u64) -> Vec<PublicKey> {
         let due = self.retiring.iter().filter(|old| old.until <= now);
         due.map(|old| old.key.clone()).collect()

@@ -8,16 +8,12 @@ use crate::cluster::files::ClusterFileError;
 /// The reason why the node's logs, cluster files, network or bucket index could not be started.
 #[derive(Debug, Error)]
 pub enum ClusterStartError {
-    /// A log cannot be read.
     #[error("read the cluster's logs")]
     Log(#[source] std::io::Error),
-    /// A file of the cluster cannot be used.
     #[error(transparent)]
     File(#[from] ClusterFileError),
-    /// The network does not start.
     #[error(transparent)]
     Network(#[from] NetworkStartError),
-    /// The local index of the cluster's bucket cannot be opened.
     #[error("open the bucket index")]
     Bucket(#[from] attic_store::LocatorError),
 }

@@ -62,7 +62,6 @@ struct ExchangeState {
 pub(crate) enum BanCause {
     /// The peer sent bytes that failed verification.
     WrongBytes,
-    /// The peer violated the protocol.
     Protocol,
     /// The peer forwarded records that no honest node would store.
     Records,

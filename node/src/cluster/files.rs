@@ -428,17 +428,14 @@ fn ignore_damage<T>(read: Result<Option<T>>, warning: &str) -> Result<Option<T>>
     read
 }
 
-/// A file of the cluster cannot be used.
 #[derive(Debug, Error)]
 pub enum ClusterFileError {
-    /// The file is missing or its contents are invalid.
     #[error(
         "{} is missing or damaged, and no other node has it: put back a copy of it, or move its \
          folder `cluster` away, start the node, and join the cluster again",
         .0.display()
     )]
     Damaged(PathBuf),
-    /// A file operation failed.
     #[error(transparent)]
     File(FileError),
 }

@@ -108,7 +108,6 @@ impl DataDir {
         }
     }
 
-    /// The directory itself.
     pub fn root(&self) -> &Path {
         &self.root
     }
@@ -127,12 +126,10 @@ impl DataDir {
         self.root.join("tokens.json")
     }
 
-    /// File of the admin token.
     pub fn admin_token(&self) -> PathBuf {
         self.root.join("admin-token")
     }
 
-    /// File of the node's identity.
     pub fn identity(&self) -> PathBuf {
         self.root.join("identity.key")
     }
@@ -187,7 +184,6 @@ impl DataDir {
         self.root.join("queue")
     }
 
-    /// Directory of the cluster.
     pub fn cluster(&self) -> PathBuf {
         self.root.join("cluster")
     }
@@ -215,7 +211,6 @@ impl DataDir {
         self.root.join("private-paths")
     }
 
-    /// Settings of a cache.
     pub fn cache_settings(&self, name: &CacheName) -> PathBuf {
         self.caches().join(format!("{name}.toml"))
     }
@@ -230,7 +225,6 @@ impl DataDir {
         self.root.join("dropped-caches")
     }
 
-    /// Secret key of a cache.
     pub fn cache_key(&self, name: &CacheName) -> PathBuf {
         self.keys().join(format!("{name}.key"))
     }

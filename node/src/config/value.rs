@@ -179,7 +179,6 @@ pub enum UnixSocketSetting {
     InDataDir,
     /// This path, or the node does not start.
     At(PathBuf),
-    /// No socket.
     Off,
 }
 
@@ -265,7 +264,6 @@ pub(crate) fn node_name(text: &str) -> ParseResult<String> {
     require(name.to_owned(), fits, &expected)
 }
 
-/// Whether a character may be in a node's name.
 pub(crate) fn is_name_char(c: char) -> bool {
     c.is_ascii_alphanumeric() || " ._-".contains(c)
 }

@@ -55,7 +55,6 @@ pub(crate) struct PathResolver {
     pub(crate) cluster: ClusterSlot<Arc<ClusterSources>>,
 }
 
-/// The sources that a node has while it is in a cluster.
 pub(crate) struct ClusterSources {
     pub(crate) view: DirectoryView,
     pub(crate) peers: Arc<PeerSource>,

@@ -58,7 +58,6 @@ pub(crate) struct RemotePath {
     pub(crate) nar: Arc<dyn RemoteNar>,
 }
 
-/// A request for a NAR.
 pub(crate) struct NarQuery {
     pub(crate) cache: Arc<Cache>,
     pub(crate) nar: NarHash,

@@ -53,7 +53,6 @@ pub(crate) enum ConnectionState {
 }
 
 impl ConnectionActivity {
-    /// A new connection on a server started at `start`.
     pub(crate) fn new(start: Instant) -> Self {
         let now = timestamp(start, Instant::now());
         Self {

@@ -46,7 +46,6 @@ use crate::sys::task::blocking;
 #[derive(Clone, Copy)]
 pub(crate) struct NarTarget {
     pub(crate) file: NarFileName,
-    /// The store path named in the URL, if any.
     pub(crate) path: Option<StorePathHash>,
 }
 

@@ -223,7 +223,6 @@ async fn close_session(
 
 #[derive(Deserialize)]
 struct MissingChunksQuery {
-    /// The path that most of the chunks belong to.
     path: Option<StorePath>,
 }
 

@@ -25,7 +25,6 @@ enum BaseStorage {
     NixStore(Arc<CheckedPath>),
 }
 
-/// Why a base cannot be opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum BaseError {
     /// The NAR is gone, damaged or too large, or the other member may not read it.

@@ -20,7 +20,6 @@ use std::vec;
 use attic_store::nar::{NarWriteError, NarWriter};
 use thiserror::Error;
 
-/// An error serialising a tree.
 #[derive(Debug, Error)]
 pub enum DumpError {
     /// A file, link or directory cannot be read.
@@ -34,7 +33,6 @@ pub enum DumpError {
     /// A device, socket or pipe: a NAR cannot contain one.
     #[error("{} is a {}, which no NAR can hold", .0.display(), .1)]
     Unsupported(PathBuf, &'static str),
-    /// A file shrank or grew while it was read.
     #[error("{} changed while it was read", .0.display())]
     Changed(PathBuf),
     /// A name or link target that a NAR cannot contain.

@@ -19,7 +19,6 @@ pub(super) struct CatalogEntry {
 }
 
 impl CatalogEntry {
-    /// The names of the keys that have signed the path.
     pub(super) fn key_names(&self) -> Vec<&str> {
         let signatures = self.signatures.split(' ');
         let names = signatures.filter_map(|text| Some(text.split_once(':')?.0));

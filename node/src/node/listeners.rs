@@ -17,12 +17,10 @@ use tokio::sync::oneshot;
 use crate::http::client::HasClientIp;
 use crate::sys::worker::{UNTIL_WOKEN, Worker};
 
-/// An address cannot be listened on.
 #[derive(Debug, Error)]
 #[error("listen on {address}")]
 pub struct ListenError {
     address: String,
-    /// The cause.
     pub source: io::Error,
 }
 

@@ -19,16 +19,12 @@ use crate::sys::task::blocking;
 /// A compression format, as a file's name or a `Content-Encoding` header declares it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ContentEncoding {
-    /// Uncompressed.
     #[default]
     Identity,
-    /// Zstandard.
     Zstd,
     /// LZMA2 in an xz container.
     Xz,
-    /// bzip2.
     Bzip2,
-    /// gzip.
     Gzip,
     /// Brotli.
     Br,
@@ -122,7 +118,6 @@ enum FormatDecoder<R: BufRead> {
 }
 
 impl<R: BufRead> Decoder<R> {
-    /// A decoder of `encoding` over `input`.
     pub fn new(encoding: ContentEncoding, input: R) -> io::Result<Decoder<R>> {
         let inner = match encoding {
             ContentEncoding::Identity => FormatDecoder::Identity(input),

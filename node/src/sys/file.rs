@@ -15,28 +15,21 @@ use crate::sys::text;
 /// A small file could not be used.
 #[derive(Debug, Error)]
 pub enum FileError {
-    /// An I/O error.
     #[error("{action} {}", path.display())]
     Io {
-        /// The failed operation.
         action: &'static str,
-        /// The file.
         path: PathBuf,
-        /// The cause.
         source: io::Error,
     },
     /// A secret is accessible to other users, so it must be assumed leaked.
     #[error("{} has mode {mode:04o}, wanted 0600", path.display())]
     Mode {
-        /// The file.
         path: PathBuf,
         /// Its permission bits.
         mode: u32,
     },
-    /// Longer than anything this node writes there.
     #[error("{} is longer than {} bytes", .0.display(), .1)]
     Long(PathBuf, u64),
-    /// Another process uses the data directory.
     #[error("data directory {} is in use by another process", .0.display())]
     Locked(PathBuf),
 }
@@ -50,7 +43,6 @@ impl FileError {
         }
     }
 
-    /// Whether the file's contents are corrupt.
     pub(crate) fn is_damage(&self) -> bool {
         match self {
             Self::Io { source, .. } => source.kind() == io::ErrorKind::InvalidData,
@@ -59,7 +51,6 @@ impl FileError {
         }
     }
 
-    /// Whether it failed because the file is not there.
     pub fn is_not_found(&self) -> bool {
         self.kind() == io::ErrorKind::NotFound
     }

@@ -12,7 +12,6 @@ pub fn is_launchd() -> bool {
     !is_systemd() && Path::new("/bin/launchctl").exists()
 }
 
-/// The command that starts a stopped service.
 pub fn start_command(service: &str) -> String {
     command("start", "kickstart", service)
 }

@@ -8,13 +8,10 @@ use rusqlite::{Connection, OpenFlags};
 use thiserror::Error;
 use url::Url;
 
-/// Why a database cannot be opened.
 #[derive(Debug, Error)]
 pub enum SqliteOpenError {
-    /// The file cannot be read.
     #[error(transparent)]
     File(#[from] io::Error),
-    /// The file has another format.
     #[error("not an SQLite database")]
     NotSqlite,
     /// SQLite rejected the file.
@@ -22,7 +19,6 @@ pub enum SqliteOpenError {
     Open {
         /// Whether a write-ahead log exists next to the database.
         has_log: bool,
-        /// SQLite's error.
         source: rusqlite::Error,
     },
 }

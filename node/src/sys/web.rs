@@ -37,13 +37,11 @@ use crate::sys::http_client::{DownloadClient, FetchError, ResumeState, RetryStat
 #[derive(Clone, Debug)]
 pub struct WebClient(DownloadClient);
 
-/// Why a download failed.
 #[derive(Debug, Error)]
 #[error(transparent)]
 pub struct WebError(#[from] FetchError);
 
 impl WebClient {
-    /// A client with these TLS settings and proxies.
     pub fn new(tls: ClientConfig, proxies: ProxySettings) -> Self {
         Self(DownloadClient::new(tls, proxies, TIMEOUT, TIMEOUT))
     }

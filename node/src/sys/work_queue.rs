@@ -21,7 +21,6 @@ struct QueueState<K> {
     by_key: BTreeMap<K, QueuedKeyState>,
     by_position: BTreeMap<QueuePosition, K>,
     next_number: u64,
-    /// The number of keys with failures.
     failed: usize,
     needs_scan: bool,
 }

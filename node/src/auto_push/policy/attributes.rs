@@ -16,9 +16,7 @@ pub enum PushTrigger {
 /// The properties of a push that apply to all of its paths.
 #[derive(Clone, Copy, Debug)]
 pub struct PushOptions {
-    /// The command that pushes.
     pub command: PushTrigger,
-    /// Whether the cache is public.
     pub is_public: bool,
     /// Whether `--packages-only` is set, which leaves out other builds unless a sent path refers to them.
     pub packages_only: bool,
@@ -31,7 +29,6 @@ pub struct PathAttributes {
     pub references: Vec<usize>,
     /// The paths that it was built with. Empty if it is published, since they no longer matter then.
     pub inputs: Vec<usize>,
-    /// The sort of path.
     pub kind: PathKind,
     /// Whether it consists of at most 128 KiB of text and links.
     pub is_small_text: bool,
@@ -66,7 +63,6 @@ pub struct PathAttributes {
     pub is_source_of_upstream: bool,
 }
 
-/// The sorts of paths that have rules of their own.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum PathKind {
     /// A build whose `src` or `srcs` is source code, and that Nix does not prefer to run locally.

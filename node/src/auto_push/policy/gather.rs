@@ -22,10 +22,8 @@ use crate::auto_push::queue::QueueEntry;
 use crate::auto_push::queue::reservations::ExecReservations;
 use attic_store::nix_store_reader::NixStoreReader;
 
-/// What the node knows about one path.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct PathCacheStatus {
-    /// Whether it comes from a private cache.
     pub privacy: PathPrivacy,
     /// Whether the cache or an upstream has these contents.
     pub is_published: bool,

@@ -18,7 +18,6 @@ use attic_store::nix_store_reader::{NixStoreReader, ValidPath};
 /// A path of a push, or one that it was made with.
 #[derive(Debug)]
 pub struct BuildInput {
-    /// The path.
     pub path: StorePath,
     /// `None` if the contents that were used are unknown, since Nix has deleted or replaced them.
     pub valid: Option<Arc<ValidPath>>,

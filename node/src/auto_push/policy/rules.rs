@@ -19,10 +19,8 @@ use crate::auto_push::queue::hold_back::HoldBackCause;
 #[cfg(test)]
 mod tests;
 
-/// The result of the policy for one path.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PushDecision {
-    /// What the push does with the path.
     pub action: PushAction,
     /// The quarantined and private paths that it was built with, up to 32.
     pub bad_inputs: Vec<usize>,
@@ -43,7 +41,6 @@ pub enum PushAction {
     LeaveOut(OmissionReason),
     /// It stays in the queue, and counts as a failure.
     HoldBack {
-        /// Why it is held back.
         cause: HoldBackCause,
         /// The path that has this cause: itself, a reference, or an input.
         needed: usize,

@@ -68,7 +68,6 @@ pub fn add_reserved(queue: &Path, build: &StorePath) -> io::Result<()> {
     File::create(dir.join(build.hash().to_string())).map(drop)
 }
 
-/// Adds `builds` dropped builds to today's count.
 pub fn add(queue: &Path, cause: BuildDropCause, builds: usize, now: u64) -> io::Result<()> {
     if builds == 0 {
         return Ok(());

@@ -4,10 +4,8 @@
 use attic_store::StorePath;
 use serde::{Deserialize, Serialize};
 
-/// Why a queued path is held back.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HoldBackReason {
-    /// The kind of cause.
     pub cause: HoldBackCause,
     /// Whether the cause lies in the path itself, and not in a reference or an input.
     pub is_own: bool,

@@ -13,7 +13,6 @@ use attic_store::{StorePath, StorePathHash};
 
 use crate::auto_push::queue::daily_files::{open_todays, prune_and_list, split_by_age};
 
-/// Adds builds to the record of a queue.
 pub fn add(queue: &Path, builds: &[&StorePath], now: u64) -> io::Result<()> {
     if builds.is_empty() {
         return Ok(());

@@ -14,7 +14,6 @@ use attic_store::StorePath;
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
-/// The directory of the reservations.
 #[derive(Clone, Debug)]
 pub struct ExecReservations(pub PathBuf);
 

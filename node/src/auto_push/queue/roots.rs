@@ -45,7 +45,6 @@ pub fn is_nearly_full(store_dir: &Path) -> bool {
     })
 }
 
-/// The directory of the links, below that of the queue.
 pub const DIR: &str = "roots";
 /// The seconds after which a path that still waits loses its root.
 pub const AGE_MAX: u64 = 86_400;

@@ -113,13 +113,11 @@ impl LogFiles {
         })
     }
 
-    /// Returns whether [`LogFiles::sync_due`] has work.
     pub(crate) fn is_sync_due(&self) -> bool {
         let staged = self.staged.as_ref();
         self.is_sync_requested || staged.is_some_and(|staged| staged.result.is_none())
     }
 
-    /// Returns whether [`LogFiles::sync_all`] has no work.
     pub(crate) fn is_synced(&self) -> bool {
         self.unsynced.is_empty() && self.files_to_delete.is_empty()
     }

@@ -56,7 +56,6 @@ pub(crate) enum DataRequest {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct CallId(u64);
 
-/// The destination of the replies to one request.
 #[derive(Clone)]
 pub(crate) struct ReplyRecipient {
     node: NodeId,
@@ -221,7 +220,6 @@ struct ReplyRoute {
     replies_left: u32,
 }
 
-/// The state that all links share.
 pub(crate) struct LinkContext {
     pub(crate) network: NetworkHandle,
     pub(crate) cluster: ClusterId,

@@ -158,7 +158,6 @@ impl MembershipState {
         ))
     }
 
-    /// Returns whether this node may write or create a cache with this name.
     pub(crate) fn may_write(&self, name: &CacheName) -> bool {
         // Both must allow it: peers check the signed certificate, which may be older than the rights.
         self.certificate()
@@ -284,7 +283,6 @@ impl MembershipState {
         nodes.collect::<BTreeSet<_>>().into_iter().collect()
     }
 
-    /// Returns the revocation that applies to this node's certificate, if there is one.
     pub(crate) fn own_revocation(&self) -> Option<Revocation> {
         let view = self.view();
         let certificate = self.certificate()?;

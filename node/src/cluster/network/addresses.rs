@@ -100,7 +100,6 @@ impl AddressBook {
         self.peers.lock().get(node)?.numeric.last().cloned()
     }
 
-    /// Returns all addresses for saving.
     pub(crate) fn remembered(&self) -> Vec<Multiaddr> {
         let mut all = Vec::new();
         for (node, known) in self.peers.lock().iter() {

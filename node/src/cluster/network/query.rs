@@ -211,7 +211,6 @@ impl std::fmt::Debug for SecretText {
     }
 }
 
-/// A node's listen addresses, as reported by a peer.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PeerAddresses {
     pub(crate) node: NodeId,
@@ -314,7 +313,6 @@ pub(crate) struct NarPullRequest {
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum NarPartReply {
-    /// The peer cannot supply the NAR.
     Unavailable,
     /// These are the next chunks, in order. The list is empty if no chunk is ready yet.
     Chunks(Vec<PulledChunk>),
@@ -364,18 +362,15 @@ pub(crate) struct SignRequest {
     pub(crate) replaces: bool,
 }
 
-/// The status of a signing request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum SignReply {
     /// The signer is still working, so the request should be repeated.
     Working,
     /// The path is published. The bytes are its signed record, encoded as a message.
     Signed(Bytes),
-    /// The signer has refused the path for this reason.
     Refused(String),
     /// The node does not sign for this requester or token.
     NotHere,
-    /// Signing has failed temporarily for this reason.
     Failed(String),
 }
 
@@ -386,7 +381,6 @@ pub(crate) const PRIVATE_MAX: usize = 1024;
 const PATHS_LEN_MAX: usize = RESPONSE_LEN_MAX - 8 * HASHES_MAX;
 const _: () = assert!(PathRecord::LEN_MAX + 8 <= PATHS_LEN_MAX);
 const HEALTH_LEN_MAX: usize = 16 << 10;
-/// The maximum number of nodes in one reply.
 pub(crate) const PEERS_MAX: usize = 64;
 /// The maximum number of addresses for one node, which is as many as a dialer keeps.
 pub(crate) const PEER_ADDRESSES_MAX: usize = 8;

@@ -437,5 +437,4 @@ impl HasLogWriter for PromiseLedger {
     }
 }
 
-/// The most versions that one record names.
 const VERSIONS_MAX: usize = 512;

@@ -36,7 +36,6 @@ pub(crate) enum ReactorEvent {
     DirectoryChanged(Vec<DirectoryChange>),
     PeerUp(NodeId),
     PeerDown(NodeId),
-    /// A node was reached at this address.
     PeerReached(NodeId, attic_p2p::Multiaddr),
     /// A node says that it listens at these addresses.
     PeerAdvertised(NodeId, Vec<attic_p2p::Multiaddr>),

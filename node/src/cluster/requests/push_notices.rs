@@ -25,7 +25,6 @@ pub(crate) struct PushNotices {
     own: Mutex<OwnPushes>,
 }
 
-/// What this node knows of a peer's pushes.
 struct PeerPushWatch {
     requested_at: Instant,
     is_granted: bool,

@@ -113,7 +113,6 @@ impl DownloadPurpose {
     }
 }
 
-/// The encoding in which the bytes of a NAR are sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum NarEncoding {
     /// The NAR is sent as `.nar.zst`: the zstd frames of its chunks, one after the other.

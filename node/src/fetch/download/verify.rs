@@ -18,7 +18,6 @@ use crate::fetch::download::spec::{DownloadSpec, NarEncoding};
 use crate::fetch::download::state::DownloadState;
 use crate::sys::task::blocking;
 
-/// The check that a downloaded NAR has passed.
 pub(super) enum PassedNarCheck {
     /// The hash is right. The listing is present if the store needs it and the NAR is well-formed.
     ByHash(Option<NarListing>),

@@ -29,15 +29,15 @@ use crate::fetch::source::chunks::transfer::ChunkTransfer;
 
 mod arrival; // Verifies the received chunks.
 mod base; // Lets peers send chunks as differences from a similar local NAR.
-pub(crate) mod context; // Holds the state that all transfers share.
+pub(crate) mod context;
 mod crowd; // Remembers the holders from which many nodes fetch at once.
-pub(crate) mod holders; // Tells a transfer which peers have a NAR.
+pub(crate) mod holders;
 mod manifest; // Reassembles a manifest from its parts.
-mod manifest_requests; // Decides when to request the manifest from another peer.
-mod peer; // Tracks one peer within one transfer.
-mod scheduler; // Requests each chunk from a suitable peer.
-pub(crate) mod slow_holders; // Ranks slow wired holders after wireless ones.
-mod transfer; // Runs the main loop for one NAR.
+mod manifest_requests;
+mod peer;
+mod scheduler;
+pub(crate) mod slow_holders;
+mod transfer;
 
 /// Creates the chunk transfers for the `ClusterPathFetcher`, and ends them all when the node leaves its cluster.
 pub(crate) struct ChunkFetcher(Arc<ChunkTransferContext>);

@@ -21,7 +21,6 @@ pub(crate) struct DeltaDecoder {
     has_failed: AtomicBool,
 }
 
-/// The bytes that a delta decodes to.
 pub(super) struct DecodedDelta {
     pub(super) plain: Vec<u8>,
     /// `plain` compressed as a store would do it. Its length less the delta's is the traffic that was saved.

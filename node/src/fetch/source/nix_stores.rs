@@ -56,10 +56,10 @@ use crate::sys::worker::Worker;
 
 mod bases; // Finds an older version of a path, so that only differences are sent.
 mod link; // Sends requests to one member, and decides how long to wait.
-mod lookups; // Requests narinfos in batches.
-mod member; // Keeps one member's filters.
-mod progress; // Counts the bytes of a piece while it arrives.
-mod transfer; // Fetches one NAR from several members, in pieces of 512 KiB.
+mod lookups;
+mod member;
+mod progress;
+mod transfer;
 mod unhashed; // Tracks the members that have sent pieces without hashing the NAR first.
 mod window; // Limits the pieces in flight from one member.
 

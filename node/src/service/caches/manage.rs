@@ -154,7 +154,6 @@ pub(crate) fn older_writers(services: &Services, name: &CacheName) -> Vec<String
         .collect()
 }
 
-/// The cluster, if this node may share a cache of this name.
 fn cluster_to_share(services: &Services, name: &CacheName) -> Result<Arc<Cluster>, Failure> {
     let cluster = services.require_cluster()?;
     match why_not_shared(&cluster, name) {

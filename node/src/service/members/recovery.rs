@@ -140,7 +140,6 @@ struct JournalContents {
     restore: LogRestorer,
     /// The records whose NARs keepers wrote into the bucket.
     written: Vec<RecordId>,
-    /// The number of damaged entries.
     damaged: u64,
     /// The key of each keeper's last entry.
     ends: BTreeMap<NodeId, String>,

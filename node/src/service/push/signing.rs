@@ -46,7 +46,6 @@ use crate::service::cluster::Cluster;
 use crate::sys::clock::unix_now;
 use crate::sys::task::blocking;
 
-/// The outcome of publishing a client's paths.
 #[must_use = "paths that need remote signing are not published yet"]
 pub(crate) enum LocalPublishOutcome {
     /// The local results, in input order.

@@ -9,7 +9,6 @@ use attic_p2p::ids::NodeId;
 #[derive(Default)]
 pub(crate) struct LogStallTracker(BTreeMap<PendingLogWork, (u64, Instant)>);
 
-/// Outstanding work on a log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum PendingLogWork {
     /// Records wait to be appended to this node's log. The number is its last segment, so a write starts a new wait.

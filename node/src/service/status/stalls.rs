@@ -30,13 +30,11 @@ use crate::sys::worker::Worker;
 /// The stalled work at one moment. `find` gathers it; `problems` and `update_metrics` report it.
 pub(crate) struct StalledWork {
     queue: Arc<QueueHealth>,
-    /// The first build that is held back.
     held_back: Option<Problem>,
     /// Why a push to some cache would not reach the other members now.
     blocker: Option<PushBlocker>,
     /// Whether this node is in a cluster, and no other member is connected.
     is_cut_off: bool,
-    /// Whether this node is in no cluster.
     is_alone: bool,
     logs: Vec<Problem>,
     /// The lines that are gone from nix.conf although `attic-node install` wrote them. The file `RECORD` lists those.

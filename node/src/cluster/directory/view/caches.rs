@@ -25,7 +25,6 @@ impl DirectoryView {
         directory.cache(cache).is_some_and(|cache| cache.destroyed) || directory.is_ended(cache)
     }
 
-    /// Returns the caches that a node has created and that still exist.
     pub(crate) fn caches_created_by(&self, node: NodeId) -> Vec<(CacheId, CacheName)> {
         let directory = self.directory();
         let caches = directory.caches().into_iter();

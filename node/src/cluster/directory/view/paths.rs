@@ -58,7 +58,6 @@ impl DirectoryView {
         self.path_at(dot)
     }
 
-    /// Looks up a path of the cache by its NAR hash.
     pub(crate) fn nar_path(&self, cache: CacheId, nar: &NarHash) -> Option<PathRecord> {
         let found = self.read(|directory, log| directory.path_by_nar(log, cache, nar));
         ok_or_log(found).map(|(_, record)| record)

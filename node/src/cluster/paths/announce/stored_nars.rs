@@ -66,5 +66,4 @@ impl PathAnnouncer {
     }
 }
 
-/// The most NARs that one record names.
 const TAGS_MAX: usize = 512;

@@ -58,7 +58,6 @@ impl BucketCopyChecker {
         }
     }
 
-    /// Returns whether this node has a bucket, but cannot reach it.
     pub(crate) fn is_bucket_unreachable(&self) -> bool {
         self.context.view.bucket.get().is_some() && !self.is_bucket_reachable()
     }

@@ -62,7 +62,6 @@ pub(crate) struct StuckRepairs {
     pub(crate) single_copy: u64,
     /// Whether there are such paths, and each has its one copy on a server, which shows that the server has space.
     pub(crate) is_single_on_server: bool,
-    /// Why paths are left without their copies.
     pub(crate) reason: Option<CopyShortageCause>,
     /// The part of `UnderReplicatedCounts::missed` that this node has no capacity for, and that no upstream has.
     pub(crate) without_capacity: u64,

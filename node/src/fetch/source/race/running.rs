@@ -33,7 +33,6 @@ use crate::sys::task::spawn;
 /// and dropping it ends the race.
 pub(crate) struct DownloadRace {
     pub(super) state: watch::Sender<RaceState>,
-    /// Whether the client is waiting for bytes.
     pub(super) is_awaited: Arc<AtomicBool>,
     _task: AbortOnDropHandle<()>,
 }

@@ -38,7 +38,6 @@ pub(super) struct FailoverReader {
     first: Arc<FoundNarinfo>,
     control: Arc<TransferControl>,
     delegates: VecDeque<DownloadDelegate>,
-    /// The indices of the upstreams that were tried.
     tried: BTreeSet<usize>,
     current: Option<DownloadAttempt>,
     /// The earlier sources that supplied a part of the NAR.
@@ -130,7 +129,6 @@ impl FailoverReader {
         self.earlier.clear();
     }
 
-    /// Returns whether the entire NAR came from a peer.
     pub(super) fn came_from_peer(&self) -> bool {
         let supplier = self.current.as_ref().map(|attempt| &attempt.supplier);
         self.earlier.is_empty() && matches!(supplier, Some(NarSupplier::Peer(..)))

@@ -33,7 +33,6 @@ use crate::metrics::Origin;
 use crate::sys::http_client::FetchFailureKind;
 use crate::sys::task::blocking;
 
-/// The state that all downloads from upstreams share.
 pub(super) struct UpstreamContext {
     pub(super) lookups: Arc<NarinfoLookups>,
     pub(super) publisher: Publisher,
@@ -54,7 +53,6 @@ pub(crate) enum DelegationPolicy {
     Forbidden,
 }
 
-/// A NAR that a lookup has found at an upstream.
 pub(super) struct UpstreamNar {
     context: Arc<UpstreamContext>,
     cache: Arc<Cache>,

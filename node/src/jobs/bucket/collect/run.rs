@@ -559,9 +559,7 @@ fn count_pack(packs: &mut PackTotals, len: u64) {
 const LOST_NAMED_MAX: usize = 8;
 /// Small packs are merged only if there are at least this many.
 const SMALL_MIN: usize = 8;
-/// The maximum number of packs that one run repacks.
 const REPACKED_MAX: usize = 64;
-/// The maximum number of paths that one run repairs.
 const REPAIRED_MAX: usize = 1024;
 const REPAIR_ROUNDS: usize = 3;
 /// A run fails if deleted packs are still listed after this many attempts.
