@@ -314,7 +314,6 @@ fn token_in_environment() -> Option<String> {
 
 const TOKEN_VARIABLE: &str = "ATTIC_NODE_TOKEN";
 
-/// The endpoint of a server on this machine that is bound to `address`.
 pub(crate) fn endpoint_at(address: SocketAddr) -> Result<Endpoint> {
     parse_endpoint(&format!("http://{}", connectable_address(address)))
 }

@@ -129,7 +129,6 @@ impl From<JoinError> for CliError {
     }
 }
 
-/// Fails as [`CliError::Incomplete`] if there are any `reasons`.
 pub(crate) fn fail_with(reasons: impl IntoIterator<Item: Into<String>>) -> Result<()> {
     let reasons: Vec<String> = reasons.into_iter().map(Into::into).collect();
     if reasons.is_empty() {
@@ -176,7 +175,6 @@ impl CliError {
         }
     }
 
-    /// The request that has failed, if that is the cause.
     pub(crate) fn client_error(&self) -> Option<&ClientError> {
         match self {
             Self::Client(error)

@@ -113,7 +113,6 @@ fn open_directory(location: &str) -> Result<PathBuf> {
     Ok(dir)
 }
 
-/// Makes the error of a failed read, for `map_err`.
 fn read_error(path: &Path) -> impl Fn(io::Error) -> ImportError + Copy {
     |source| ImportError::File(path.to_owned(), source)
 }

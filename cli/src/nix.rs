@@ -40,7 +40,6 @@ pub struct LocalPath {
     /// The physical location, which differs from the store path in a chroot store. For an imported
     /// path, the name of its NAR in the source cache.
     pub location: PathBuf,
-    /// How the path came into the store.
     pub registration: PathRegistration,
     /// Whether the user named the path, as opposed to it being only a reference of a named one.
     pub is_named: bool,
@@ -77,7 +76,6 @@ impl From<LocalPath> for ValidPath {
 /// Paths of the local store, usually with their transitive references.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Closure {
-    /// The store directory of the paths.
     pub store_dir: StoreDir,
     /// Ordered by path, each once.
     pub paths: Vec<LocalPath>,
@@ -86,7 +84,6 @@ pub struct Closure {
 }
 
 impl Closure {
-    /// A closure without invalid paths.
     pub fn new(store_dir: StoreDir, paths: Vec<LocalPath>) -> Self {
         Self {
             store_dir,
@@ -96,7 +93,6 @@ impl Closure {
     }
 }
 
-/// A Nix store on this machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LocalStore {
     /// The options that select this store in Nix commands.
@@ -113,13 +109,11 @@ pub struct LocalStore {
 /// Whether a query includes references.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum QueryExtent {
-    /// Only the paths themselves.
     Paths,
     /// The paths and all they refer to, directly or not.
     Closure,
 }
 
-/// An error querying the local store.
 #[derive(Debug, Error)]
 pub enum NixError {
     /// The argument does not exist, or a link on the way to it is broken.
@@ -131,19 +125,15 @@ pub enum NixError {
     /// These paths became invalid during the query.
     #[error("path {} is not valid in the local store", .0.join(", "))]
     Invalid(Vec<String>),
-    /// `nix` cannot be started.
     #[error("run nix")]
     Run(#[source] io::Error),
-    /// `nix` failed.
     #[error("nix path-info: {0}")]
     Failed(String),
-    /// A Nix command that builds or fetches failed.
     #[error("{0}: {1}")]
     Command(&'static str, String),
     /// Nix's database cannot be read, for this reason.
     #[error("read {file}, which tells what Nix has built: {1}", file = .0.display())]
     Database(PathBuf, String),
-    /// The output of `nix` cannot be parsed.
     #[error(transparent)]
     Output(#[from] PathInfoError),
 }

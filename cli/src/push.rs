@@ -60,7 +60,6 @@ mod upload;
 pub(crate) mod uses;
 mod window;
 
-/// Settings for the upload of a planned push.
 #[derive(Clone, Debug)]
 pub struct UploadOptions {
     /// The number of batches of paths that are in flight at once. At most 64 are used.
@@ -104,33 +103,25 @@ pub struct PlanOptions {
 /// Why a push cannot begin. Nothing has been sent.
 #[derive(Debug, Error)]
 pub enum PushError {
-    /// The inputs of the builds cannot be looked up.
     #[error("find the inputs of the builds")]
     Inputs(#[source] NixError),
     /// The node is unreachable or refused the request.
     #[error(transparent)]
     Client(#[from] ClientError),
-    /// The cache is for another store directory.
     #[error("cache {cache} is for paths in {theirs}, not {ours}")]
     StoreDir {
-        /// The cache.
         cache: CacheName,
-        /// Its store directory.
         theirs: String,
-        /// The store directory of the paths.
         ours: StoreDir,
     },
-    /// The node uses an unknown chunker version.
     #[error("node cuts chunks by rule {0}, which this program does not know")]
     Chunker(u32),
-    /// The push would exceed the cache's quota.
     #[error(
         "no space below the quota of cache {cache} on the node: {} to push, {} are left",
         bytes(*needed),
         bytes(*left)
     )]
     Quota {
-        /// The cache.
         cache: CacheName,
         /// NAR bytes to send.
         needed: u64,
@@ -283,7 +274,6 @@ impl PlannedPush {
             .map(|path| (path, Quarantine::of(&self.reply, path.info.path.hash())))
     }
 
-    /// The paths that the push will send.
     pub fn to_send(&self) -> impl Iterator<Item = &LocalPath> {
         self.paths
             .iter()

@@ -27,12 +27,12 @@ use crate::format::{chain, count, date};
 pub(crate) use self::escape::inline;
 pub(crate) use self::waiting::Spinner;
 
-pub(crate) mod escape; // Makes control characters visible.
-pub(crate) mod progress; // Prints the progress of a push.
-mod rate; // Computes an upload's rate and the time left.
-pub(crate) mod table; // Aligns columns.
-pub(crate) mod terminal_size; // Fits text to the terminal's size.
-mod waiting; // Shows a spinner.
+pub(crate) mod escape;
+pub(crate) mod progress;
+mod rate;
+pub(crate) mod table;
+pub(crate) mod terminal_size;
+mod waiting;
 
 /// A handle on the program's output. Clones share the progress bars.
 #[derive(Clone, Debug)]

@@ -325,7 +325,6 @@ fn shared_outputs(request: &HookRequest) -> Option<BuildOutputs> {
         .collect()
 }
 
-/// The time limit of one request to the node.
 const CALL_TIME_MAX: Duration = Duration::from_secs(2);
 /// Fetches are abandoned after this long without a response from the node.
 const SILENCE_MAX: Duration = Duration::from_secs(8);

@@ -74,7 +74,6 @@ impl Endpoint {
         }
     }
 
-    /// Whether the endpoint is a loopback address or a Unix socket.
     pub(crate) fn is_loopback(&self) -> bool {
         let Some(host) = self.host() else {
             return true;

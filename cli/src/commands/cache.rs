@@ -266,7 +266,6 @@ fn sharing_text(view: &CacheView) -> String {
     }
 }
 
-/// Includes only the settings given on the command line.
 fn patch_from_args(settings: &CacheSettingsArgs) -> CachePatch {
     CachePatch {
         public: (settings.public || settings.private).then_some(settings.public),

@@ -104,7 +104,6 @@ struct ImportRun<'a> {
     failed_paths: BTreeSet<StorePath>,
 }
 
-/// The target cache and the source of its NARs.
 struct CacheImportJob {
     cache: CacheName,
     /// False if the cache was not created because of `--dry-run`.

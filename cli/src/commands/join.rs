@@ -178,7 +178,6 @@ async fn show_caches(ui: &Ui, client: &Client, mut caches: Vec<JoinedCache>) -> 
     ui.text(&all.nix_conf_lines())
 }
 
-/// The cluster's caches in the form of a join reply.
 fn caches_of(client: &Client, cluster: &ClusterView) -> Vec<JoinedCache> {
     let caches = cluster.caches.iter().filter_map(|cache| {
         let mut keys = cache.public_keys.iter().cloned();

@@ -53,7 +53,6 @@ fn failure_message(report: &BucketCheckReport) -> Option<String> {
     }
 }
 
-/// The reason a step was inconclusive, if it was.
 fn unknown(step: &BucketCheckStep) -> Option<&str> {
     step.found.strip_prefix("unknown: ")
 }

@@ -897,7 +897,6 @@ fn query_nix_store(option: &str, path: &StorePath) -> Vec<StorePath> {
         .collect()
 }
 
-/// Whether the path is in the local Nix store.
 fn is_here(path: &StorePath) -> bool {
     Path::new(&full_path(path)).symlink_metadata().is_ok()
 }

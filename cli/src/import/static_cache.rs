@@ -254,7 +254,6 @@ fn stopping_error() -> ImportError {
 }
 
 const CACHE_INFO: &str = "nix-cache-info";
-/// Maximum narinfo requests in flight.
 const REQUESTS_MAX: usize = 16;
 const BUFFER_LEN: usize = 64 << 10;
 /// Enough bytes to distinguish a plain NAR from a compressed one.

@@ -19,7 +19,6 @@ use crate::nix::settings::NixSettings;
 use crate::nix_conf::Substituter;
 use crate::ui::unix_now;
 
-/// The caches of one node, with the keys that are valid now.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct NodeCaches {
     pub(super) endpoint: Endpoint,
@@ -215,7 +214,6 @@ impl NodeCache {
     }
 }
 
-/// The store directory of this machine's Nix.
 pub(crate) fn store_dir() -> String {
     LocalStore::system().store_dir.as_str().to_owned()
 }

@@ -136,7 +136,6 @@ impl MachineSetup {
         caches.map(|cache| cache.substituter.url.clone()).collect()
     }
 
-    /// The URLs of the caches that are missing in `other`.
     pub(crate) fn urls_missing_in(&self, other: &Self) -> Vec<String> {
         let dropped = self.caches.iter().filter(|cache| !other.has(cache));
         dropped.map(|cache| cache.substituter.url.clone()).collect()

@@ -30,7 +30,6 @@ pub(crate) enum SetupStep {
     },
     /// Copies the running program to this path.
     CopyProgram(PathBuf),
-    /// Removes a file, or a directory with all in it.
     Remove(PathBuf),
     RemoveIfEmpty(PathBuf),
     /// Makes a directory for the service's data, or takes an empty one.

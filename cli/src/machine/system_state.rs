@@ -73,7 +73,6 @@ pub(super) struct ServicesState {
     pub(super) needed_paths: BTreeSet<String>,
     /// Names of the links in [`GC_ROOTS`], which keep those paths from being collected.
     pub(super) roots: BTreeSet<String>,
-    /// Whether [`service::queue_roots`] exists.
     pub(super) has_queue_roots: bool,
 }
 

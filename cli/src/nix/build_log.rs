@@ -26,7 +26,6 @@ pub(crate) enum BuildLogError {
 }
 
 impl BuildLogs {
-    /// The build logs in `dir`.
     pub fn at(dir: impl Into<PathBuf>) -> Self {
         Self { dir: dir.into() }
     }

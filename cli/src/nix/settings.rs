@@ -60,7 +60,6 @@ pub(crate) fn locations_of(url: &str) -> Vec<String> {
     found.into_iter().map(|found| found.location).collect()
 }
 
-/// The settings as Nix prints them.
 #[derive(Default)]
 pub(crate) struct NixSettings {
     text: String,
@@ -84,7 +83,6 @@ impl NixSettings {
         Self::read(&[("NIX_CONF_DIR", dir), NO_USER_FILES, NO_VARIABLE])
     }
 
-    /// The settings that Nix has sent to a hook.
     pub(crate) fn from_pairs(pairs: &[(String, String)]) -> Self {
         let line =
             |(name, value): &(String, String)| format!("{name} = {}\n", value.replace('\n', " "));

@@ -6,7 +6,6 @@ use reqwest::Url;
 /// The settings Nix needs to use a cache.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Substituter {
-    /// The URL of the cache.
     pub url: String,
     /// The keys that sign its paths, as `name:base64`, with the current one first.
     pub public_keys: Vec<String>,

@@ -17,7 +17,6 @@ pub enum PushEvent<'a> {
     Ended(u64),
     /// The path is now in the cache, after sending this many uncompressed bytes in this time.
     Pushed(&'a PathInfo, u64, Duration),
-    /// The path was already in the cache.
     Cached(&'a PathInfo),
     /// The path is skipped because an upstream has signed it with the key of this name.
     Upstream(&'a PathInfo, &'a str),
@@ -52,7 +51,6 @@ pub struct PushProgress {
 
 /// Watches a push. It is called from several tasks, in the order of events for each path, and must not block for long.
 pub trait PushObserver: Send + Sync {
-    /// Handles an event.
     fn event(&self, event: &PushEvent<'_>);
 
     /// Whether the observer wants [`PushEvent::Progress`], which costs some processor time.

@@ -23,7 +23,6 @@ pub(crate) struct PlannedPushPath {
     pub(crate) decision: SendDecision,
 }
 
-/// Whether to send a path, and why.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum SendDecision {
     /// The path is missing in the cache.

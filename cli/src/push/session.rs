@@ -237,7 +237,6 @@ enum ChunkState {
     Unsure,
 }
 
-/// The action for one occurrence of a chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ChunkAction {
     /// Send the chunk; no other task is sending it.

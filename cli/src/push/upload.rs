@@ -526,7 +526,6 @@ pub(super) struct InFlightLimit {
 }
 
 impl InFlightLimit {
-    /// For a node that takes bodies of `body_max` bytes.
     pub(super) fn new(body_max: u64) -> Self {
         let len_max = u32::try_from(body_max).unwrap_or(u32::MAX);
         Self {
@@ -573,7 +572,6 @@ async fn cause_of_loss(mut sending: JoinSet<Result<(), AttemptError>>) -> Attemp
     AttemptError::SessionLost
 }
 
-/// State of one path in a round.
 struct PathUpload {
     chunks: Vec<ChunkId>,
     /// One proof over all chunks of the path that the node has from elsewhere. It goes into the commit.

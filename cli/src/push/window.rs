@@ -67,7 +67,6 @@ pub(super) struct WindowPool {
 }
 
 impl WindowPool {
-    /// A pool for `jobs` batches at once.
     pub(super) fn new(jobs: usize) -> Arc<Self> {
         let windows = (jobs * 2).clamp(WINDOWS_MIN, WINDOWS_MAX);
         Arc::new(Self {

@@ -13,7 +13,6 @@ use crate::queue::PushQueue;
 use crate::queue::backlog::QueueEntry;
 
 impl PushQueue {
-    /// The location of the link that keeps a queued path in the store.
     pub(crate) fn root_of(&self, path: &StorePath) -> PathBuf {
         self.roots().join(path.to_string())
     }

@@ -9,7 +9,6 @@ pub(crate) fn line(builds: &UnreplicatedBuilds) -> String {
     line_for(builds, "here")
 }
 
-/// Returns the [`line()`] for another member's builds.
 pub(crate) fn line_of_member(builds: &UnreplicatedBuilds) -> String {
     line_for(builds, "there")
 }

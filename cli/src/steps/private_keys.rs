@@ -95,7 +95,6 @@ fn keys_of(substituter: &Substituter) -> Vec<PublicKey> {
     keys.filter_map(|key| parse_key(key)).collect()
 }
 
-/// Adds the keys to the file of all users, or without root to that of this user.
 fn add_to_file(keys: &[PublicKey]) -> Result<()> {
     let conf = if geteuid().is_root() {
         system_conf_dir().join("nix.conf")

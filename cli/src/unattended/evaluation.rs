@@ -37,7 +37,6 @@ impl BatchEvaluation {
         &self.gatherer.inputs.paths[index]
     }
 
-    /// Whether the push uploads the path at `index`.
     pub(super) fn is_uploaded(&self, index: usize) -> bool {
         self.decisions[index].action == PushAction::Send && self.at(index).attributes.is_missing
     }

@@ -40,7 +40,6 @@ pub(crate) struct BatchPusher<'a> {
     observer: Arc<dyn PushObserver>,
     /// Collects the excluded paths, for a command that names them at its end.
     pub(crate) excluded: Option<PushQueue>,
-    /// Size limit of the next batch.
     pub(crate) batch_max: usize,
     /// Consecutive attempts that pushed nothing.
     failures: u32,
@@ -55,11 +54,9 @@ pub(crate) struct BatchPusher<'a> {
 }
 
 pub(crate) enum BatchOutcome {
-    /// The batch was pushed, except for these paths.
     Pushed(UnsentPaths),
     /// The batch is to be tried again, perhaps in smaller parts.
     Retry,
-    /// The node is unavailable.
     Unavailable(CliError),
 }
 

@@ -165,7 +165,6 @@ impl PerRunQueues {
         Ok(batch)
     }
 
-    /// The derivations of the paths that were queued.
     pub(crate) fn seen_derivations(&self) -> Result<BTreeSet<StorePath>> {
         let seen = self.seen.read()?;
         let entries = seen.entries().values();

@@ -80,7 +80,6 @@ pub(super) async fn path_arguments(args: &PushArgs) -> Result<Vec<PathBuf>> {
     Ok(arguments)
 }
 
-/// Whether [`select`] may have Nix build.
 pub(super) fn may_build(args: &PushArgs, arguments: &[PathBuf]) -> bool {
     !args.dry_run && (args.build_closure || has_flake(arguments))
 }

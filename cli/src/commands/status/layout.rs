@@ -13,7 +13,6 @@ pub(super) struct StatusScreen<'a> {
     pub(super) fields: Vec<StatusField>,
 }
 
-/// A label and its text.
 pub(super) type StatusField = (&'static str, String);
 
 impl StatusScreen<'_> {

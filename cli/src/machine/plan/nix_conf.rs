@@ -15,7 +15,6 @@ use crate::machine::unit::NODE;
 use crate::machine::{allowed_users, blocks, new_caches};
 use crate::nix_conf::{NixConf, node_url};
 
-/// The current and the desired state of a hook.
 pub(super) struct HookChange<'a> {
     pub(super) kind: &'static HookKindConstants,
     pub(super) script: PathBuf,
