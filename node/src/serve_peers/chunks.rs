@@ -1,5 +1,4 @@
-//! Sends the chunks of NARs that peers request, as deltas if the peer offers a base. An *object* is a NAR with its
-//! manifest.
+//! Sends the chunks of NARs that peers request, as deltas if the peer offers a base.
 //!
 //! One task owns the [`ProviderScheduler`], which does no I/O and decides what to look up, read and send. Each peer's
 //! `stream` exchanges protocol frames with that task, and `reads` run on blocking threads. NARs in the store or the S3

@@ -1,4 +1,4 @@
-//! Chooses how many segments to request from a peer at once: the *window*.
+//! Chooses how many segments to request from a peer at once.
 //!
 //! A response is usable only when it is complete, and other replies wait behind it. So each should take about two
 //! seconds. A request can limit only the number of segments, not their bytes.

@@ -38,8 +38,7 @@ pub(crate) trait PeerAccessControl: Send + Sync + 'static {
     fn access(&self, peer: NodeId, object: &ChunkedNarId) -> PeerChunkAccess;
 }
 
-/// How much of a requested object a peer may read. An *object* is a NAR with one particular manifest
-/// ([`ChunkedNarId`]).
+/// How much of a requested object ([`ChunkedNarId`]) a peer may read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PeerChunkAccess {
     /// The peer may not even learn whether the object exists.

@@ -2,8 +2,7 @@
 //! refuse peers in the handshake. On an administrator, it also signs certificates, tickets, revocations and changes of
 //! rights.
 //!
-//! A *counted* ticket has limited uses, which its issuer tracks as an *invite*; an *open* one has no limit. A ticket is
-//! identified by its public key, typed as a `NodeId`.
+//! A ticket is identified by its public key, typed as a `NodeId`.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;

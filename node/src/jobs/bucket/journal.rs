@@ -1,8 +1,7 @@
 //! Writes this keeper's journal, a numbered series of signed, immutable objects in the bucket.
 //!
-//! An entry has the new segments of all logs, from which `cluster rebuild` restores them. It also has *references*,
-//! which name the packs that a path's record needs, so that garbage collection keeps those. A copy of the genesis marks
-//! the bucket as the cluster's.
+//! An entry has the new segments of all logs, from which `cluster rebuild` restores them. Its references keep
+//! garbage collection from deleting the packs that are needed. A copy of the genesis marks the bucket as the cluster's.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

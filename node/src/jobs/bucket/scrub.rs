@@ -1,11 +1,11 @@
 //! Detects and repairs corrupt packs in the bucket.
 //!
-//! A node that reads damaged bytes treats the pack as a *suspect*: it avoids that copy for a while and reports it to a
+//! A node that reads damaged bytes treats the pack as a suspect: it avoids that copy for a while and reports it to a
 //! keeper. The keeper reads the whole pack, and confirms the damage only after two bad reads in a row, because network
 //! and disk errors can be transient. Keepers also *scrub*: they divide up all packs and read each once per
 //! `s3.scrub-period`, unless that is zero. A pack whose length changed counts as damaged without a read.
 //!
-//! The keeper *marks* a damaged pack with an empty object, which stays until the pack is deleted or proves intact. No
+//! The mark of a damaged pack stays until the pack is deleted or proves intact. No
 //! keeper relies on a marked pack or prefers it to a rewritten copy. A garbage collection then rewrites its live data.
 //!
 //! When packs vanish without this keeper deleting them, it searches the journals for the affected paths, and uploads

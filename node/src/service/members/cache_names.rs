@@ -1,5 +1,5 @@
 //! Resolves name conflicts when a node joins a cluster and adopts its caches. A local cache gives its name up to the
-//! cluster's cache. A cache is *detached* if it was shared until this node left the cluster that its `left` names.
+//! cluster's cache.
 
 use std::sync::Arc;
 

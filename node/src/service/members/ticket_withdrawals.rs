@@ -1,5 +1,4 @@
-//! Lists and withdraws tickets. A *counted* ticket admits a set number of nodes, and only through its issuer. An *open*
-//! ticket admits any number, through any member.
+//! Lists and withdraws tickets.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! Limits the S3 requests in flight. The limit, or *window*, grows on success and halves when the server throttles.
+//! Limits the S3 requests in flight as TCP limits bytes: the window grows on success and halves when the server throttles.
 
 use tokio::sync::{Semaphore, SemaphorePermit};
 
