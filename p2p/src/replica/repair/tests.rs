@@ -24,7 +24,7 @@ const HOUR: u64 = 60 * MINUTE;
 const ROTTEN: Bytes = Bytes::from_static(b"rotten");
 
 fn tag(number: u32) -> NarTag {
-    NarTag::from_bytes([number as u8, (number >> 8) as u8, 0, 0, 0, 0, 0, 0])
+    NarTag::from_bytes(u64::from(number).to_le_bytes())
 }
 
 fn node(number: u8) -> NodeId {

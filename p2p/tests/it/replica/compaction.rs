@@ -18,8 +18,8 @@ use crate::cluster::{ClusterFixture, node};
 #[test]
 fn checkpoints_of_many_parts_keep_every_path() {
     let mut author = CheckpointingReplica::new();
-    // The second checkpoint takes most of its paths from the first.
-    for paths in [PATHS, PATHS / 4] {
+    // The second checkpoint takes half of its paths from the first.
+    for paths in [PATHS, PATHS / 2] {
         let first_part = author.push_until_amid_checkpoint(paths);
         author.resume();
         assert_eq!(
@@ -114,8 +114,9 @@ impl CheckpointingReplica {
             .map(|number| Record::Path(self.cluster.path(number)))
             .collect();
         self.replica.log_mut().stalls = true;
-        for _ in 0..100 {
-            self.handle(ReplicaEvent::Local(records.clone()));
+        // Each batch fits one segment. Records that stayed in the queue could cause another checkpoint.
+        for batch in records.chunks(25).cycle().take(1000) {
+            self.handle(ReplicaEvent::Local(batch.to_vec()));
             self.handle(ReplicaEvent::Tick);
             if self.replica.log().is_stalled {
                 return self.replica.directory().seq(node(1));
