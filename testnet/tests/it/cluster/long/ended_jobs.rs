@@ -75,15 +75,13 @@ fn a_machine_whose_log_was_dropped_joins_again_with_a_new_id() {
     let dir = temp_dir();
     let clock = dir.path().join("clock");
     fs::write(&clock, "+0d").unwrap();
-    let [mut admin, mut witness, mut laptop, mut runner] =
-        [(); 4].map(|()| start_with_clock(&clock));
+    let [mut admin, mut laptop, mut runner] = [(); 3].map(|()| start_with_clock(&clock));
     let counted = |admin: &TestNode| admin.run_ok(&["invite", "--write", "main"]).stdout;
     let open = |admin: &TestNode| {
         admin
             .run_ok(&["invite", "--write", "main", "--open"])
             .stdout
     };
-    witness.run_ok(&["join", &counted(&admin)]);
     let mut former = Vec::new();
     for node in [&laptop, &runner] {
         node.run_ok(&["join", &counted(&admin)]);
@@ -93,13 +91,16 @@ fn a_machine_whose_log_was_dropped_joins_again_with_a_new_id() {
         node.run_ok(&["leave", "--no-confirm"]);
     }
 
-    for node in [&mut admin, &mut witness, &mut laptop, &mut runner] {
+    for node in [&mut admin, &mut laptop, &mut runner] {
         node.stop();
     }
     fs::write(&clock, "+40d").unwrap();
-    for node in [&mut admin, &mut witness, &mut laptop, &mut runner] {
+    for node in [&mut admin, &mut laptop, &mut runner] {
         node.start_again();
     }
+    // No log is dropped before another member has confirmed the clock.
+    let witness = start_with_clock(&clock);
+    witness.run_ok(&["join", &counted(&admin)]);
     until("the logs to go", || {
         admin.run_ok(&["gc"]);
         let logs = admin.data_dir().join("cluster/log");
