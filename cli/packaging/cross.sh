@@ -38,7 +38,9 @@ if command -v micromamba >/dev/null; then
       rust-std-{x86_64-unknown-linux-gnu,"$rust_target"}="$version"
   PATH=$tools/rust-$version/bin:$PATH
 else
-  rustup target add "$rust_target"
+  # Since rustup 1.30, `target add` fails if the toolchain is not installed yet.
+  version=$(sed -n 's/^channel = "\(.*\)"/\1/p' rust-toolchain.toml)
+  rustup toolchain install "$version" --no-self-update --profile minimal --target "$rust_target"
 fi
 
 target_dir=${CARGO_TARGET_DIR:-target}/cross
