@@ -12,10 +12,13 @@ use std::future::Future;
 use std::ops::Range;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use thiserror::Error;
+use tokio::time::sleep;
+
+use crate::backoff::Backoff;
 
 pub mod check;
 #[cfg(feature = "testing")]
@@ -274,8 +277,12 @@ pub enum BucketError {
         /// The server's error message.
         reason: String,
     },
-    #[error("bucket {bucket} is in the region {region}; set `region` to that")]
-    WrongRegion { bucket: String, region: String },
+    #[error("bucket {bucket} is in another region ({detail}); set `region` to the bucket's")]
+    WrongRegion {
+        bucket: String,
+        /// The right region if the server has named it in a header, and else the server's error message.
+        detail: String,
+    },
     #[error("there is no bucket {bucket}")]
     NoBucket { bucket: String },
     /// The clocks of this machine and of the server are too far apart for signatures.
@@ -294,7 +301,7 @@ pub enum BucketError {
     #[error("bucket {bucket} cannot be reached: {reason}")]
     Unreachable { bucket: String, reason: String },
     /// The response to a write or deletion was lost. The request may have been applied, or may still be.
-    #[error("no answer to {operation} {key}: {reason}")]
+    #[error("the server did not confirm {operation} {key}: {reason}")]
     Unclear {
         operation: BucketOp,
         key: String,
@@ -372,13 +379,21 @@ where
     let mut attempt = 0;
     loop {
         match write(attempt).await {
-            Err(error) if error.is_server_error() && attempt < WRITE_RETRIES_MAX => attempt += 1,
+            Err(error) if error.is_server_error() && attempt < WRITE_RETRIES_MAX => {
+                sleep(WRITE_BACKOFF.pause(attempt)).await;
+                attempt += 1;
+            }
             outcome => return outcome,
         }
     }
 }
 
 const WRITE_RETRIES_MAX: u32 = 3;
+/// Server errors come in bursts, which retries without a pause would not outlast.
+const WRITE_BACKOFF: Backoff = Backoff {
+    first: Duration::from_millis(200),
+    max: Duration::from_secs(1),
+};
 
 /// Whether `text` is a key that every server accepts unchanged.
 ///

@@ -205,6 +205,17 @@ impl ErrorResponse {
             || self.message.contains("quota is reached")
     }
 
+    /// What the server says about the region, if that is why it refuses the request. Amazon sends the region's header
+    /// with other errors too. Garage sends none, and only calls the signature's scope unexpected.
+    fn region_refusal(&self) -> Option<String> {
+        if self.status != 301 && self.code != "AuthorizationHeaderMalformed" {
+            return None;
+        }
+        let is_in_message = self.message.contains("region") || self.message.contains("scope");
+        let region = self.bucket_region.clone();
+        region.or_else(|| is_in_message.then(|| self.reason()))
+    }
+
     fn reason(&self) -> String {
         match (self.code.as_str(), self.message.as_str()) {
             ("", "") => format!("status {}", self.status),
@@ -237,11 +248,8 @@ fn classify(
     if response.status >= 500 || response.status == 408 || response.code == "RequestTimeout" {
         return AttemptFailure::Broken(response.reason());
     }
-    // Amazon names the region in other errors too, also if it is the right one.
-    if let Some(region) = response.bucket_region.clone()
-        && (response.status == 301 || response.code == "AuthorizationHeaderMalformed")
-    {
-        return BucketError::WrongRegion { bucket, region }.into();
+    if let Some(detail) = response.region_refusal() {
+        return BucketError::WrongRegion { bucket, detail }.into();
     }
     let is_skewed = ahead.is_some_and(|ahead| ahead.unsigned_abs() > SKEW_SECONDS_MAX);
     let is_denied = matches!(response.status, 401 | 403) || is_one_of(&DENIAL_CODES);

@@ -119,7 +119,10 @@ fn refusals_name_their_cause_with_garage() {
         assert!(matches!(error, BucketError::Denied { .. }), "{error:?}");
     }
     for error in with(|access| access.region = "elsewhere".to_owned()) {
-        assert!(matches!(error, BucketError::Denied { .. }), "{error:?}");
+        assert!(
+            matches!(error, BucketError::WrongRegion { .. }),
+            "{error:?}"
+        );
     }
     for error in with(|access| access.bucket = "no-such-bucket".to_owned()) {
         assert!(matches!(error, BucketError::NoBucket { .. }), "{error:?}");
