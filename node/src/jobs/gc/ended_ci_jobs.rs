@@ -43,7 +43,7 @@ pub(super) async fn forget_ended_ci_jobs(
     writer
         .blocking(move |_| {
             if let Err(why) = may_delete(&cluster.context, ahead) {
-                tracing::info!(%why, "the logs of ended CI jobs stay");
+                tracing::info!(%why, "the logs of ended CI jobs and former members stay");
                 return Ok(());
             }
             if ahead.is_none() {
@@ -99,7 +99,7 @@ fn forget_jobs(
         let cluster = cluster.parts.member_records.members.cluster();
         let signed = Signed::new(EndedJobs { cluster, nodes }, key);
         writer.append(vec![Record::Forget(signed)]).wait()?;
-        tracing::info!(count, "dropped the logs of ended CI jobs");
+        tracing::info!(count, "dropped the logs of ended CI jobs or former members");
     }
     Ok(())
 }

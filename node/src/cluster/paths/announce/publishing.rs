@@ -136,7 +136,7 @@ const CLONED_MESSAGE: &str = "a copy of this node's data directory runs too, as 
                       copy, leave, and join with a new ticket";
 const FORKED_MESSAGE: &str = "the cluster ignores this node because its log has forked (running a copy \
                       of its data directory causes this): leave, and join with a new ticket";
-const FORGOTTEN_MESSAGE: &str = "the cluster has forgotten this node as a CI job that has ended: leave, \
-    and join with a new ticket";
+const FORGOTTEN_MESSAGE: &str = "the cluster has retired this node's id, as it does for former members and ended CI jobs: \
+    leave, and join with a new ticket";
 const REVOKED_MESSAGE: &str = "this node was revoked, and the cluster ignores it: leave, and join with a \
                        new ticket";
