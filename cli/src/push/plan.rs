@@ -2,7 +2,7 @@
 //!
 //! A path that an upstream has signed is skipped, since Nix can fetch it there. The reply gives some upstream keys in
 //! full (`skip_signed_by`), whose signatures must verify. It gives others only by name (`upstream_key_names`), and for
-//! those a signature with that name is enough.
+//! such a key a signature with that name is enough.
 
 use std::collections::BTreeSet;
 

@@ -127,8 +127,8 @@ async fn query_peer(
 }
 
 /// Returns the unconnected members whose addresses are needed. A large cluster dials most members only on demand, and
-/// those count only if they have published no addresses. Banned members never count, nor do those that have forked
-/// their log. Blocks.
+/// such a member counts only if it has published no addresses. Banned members never count, nor do members that have
+/// forked their log. Blocks.
 fn missing_members(context: &ClusterContext) -> BTreeSet<NodeId> {
     let status = context.network.status();
     let members = context.view.members().into_iter().map(|member| member.node);

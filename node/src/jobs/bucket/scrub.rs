@@ -9,7 +9,7 @@
 //! keeper relies on a marked pack or prefers it to a rewritten copy. A garbage collection then rewrites its live data.
 //!
 //! When packs vanish without this keeper deleting them, it searches the journals for the affected paths, and uploads
-//! those again.
+//! these paths again.
 
 use std::sync::Arc;
 use std::time::Duration;

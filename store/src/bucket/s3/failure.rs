@@ -205,8 +205,8 @@ impl ErrorResponse {
             || self.message.contains("quota is reached")
     }
 
-    /// What the server says about the region, if that is why it refuses the request. Amazon sends the region's header
-    /// with other errors too. Garage sends none, and only calls the signature's scope unexpected.
+    /// Returns the right region or the server's message, if the server has refused the request's region. Amazon sends
+    /// the region's header with other errors too. Garage sends none, and only calls the signature's scope unexpected.
     fn region_refusal(&self) -> Option<String> {
         if self.status != 301 && self.code != "AuthorizationHeaderMalformed" {
             return None;

@@ -2,8 +2,8 @@
 //!
 //! Bytes between two wireless members cross the air twice. On a busy access point every holder looks slow, and turning
 //! to wireless members would only add to the load. So a holder is judged by its rate for all its recipients together.
-//! Those are the neighbours in its [queue](crate::cluster::exchange::speed_test_queue), which they join if they find it
-//! slow.
+//! The recipients are the neighbours in its [queue](crate::cluster::exchange::speed_test_queue), which they join if
+//! they find the holder slow.
 
 use std::cell::LazyCell;
 use std::sync::Arc;
