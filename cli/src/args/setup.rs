@@ -40,8 +40,8 @@ pub(crate) struct InstallArgs {
     /// [default: leave it as it is]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true", require_equals = true)]
     pub(crate) build_once: Option<bool>,
-    /// Have Nix also use and trust the public caches that the cluster gains later [default: ask once,
-    /// on a terminal]
+    /// Have Nix also use and trust the public caches that the cluster gains later, and at the first
+    /// `install` those that it has. Their writers can then run code here [default: leave it as it is]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true", require_equals = true)]
     pub(crate) follow_new_caches: Option<bool>,
 }

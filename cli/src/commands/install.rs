@@ -15,7 +15,6 @@ use attic_node_core::config::data_dir::DataDir;
 use attic_node_core::sys::service_manager::is_launchd;
 use tokio::time::sleep;
 
-use self::questions::InstallAnswers;
 use crate::args::setup::InstallArgs;
 use crate::args::share::ShareConsentArgs;
 use crate::client::{Client, RetryPolicy};
@@ -32,6 +31,7 @@ use crate::machine::changes::ChangeReporter;
 use crate::machine::conf::{ConfScope, sudo_user};
 use crate::machine::data::{has_vanished, warn_of_other_nodes};
 use crate::machine::hook::{self, ForeignHook, HookState};
+use crate::machine::new_caches::NewCachePolicy;
 use crate::machine::service_manager::ServiceManager;
 use crate::machine::setup::{MachineSetup, ServiceGoal};
 use crate::machine::unit::{push_filter, pusher_cache};
@@ -64,8 +64,7 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
     rights::check(&service, args, ticket.as_deref()).await?;
     warn_of_manual_node(ui);
     warn_of_moved_data_dir(ui);
-    let InstallAnswers { share, follows } =
-        questions::ask(&service, args, ticket.as_deref()).await?;
+    let share = questions::ask(&service, args.share, ticket.as_deref()).await?;
 
     // The service comes first, since only the node and its cluster know the keys.
     let scope = ConfScope::System(file.clone());
@@ -101,11 +100,14 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
     match NodeCaches::fetch(&client).await {
         Ok(node) => {
             node.correct(&mut desired, is_abandoned);
-            // All public caches are added only the first time, so that a removed one stays out. `install` sets
-            // `new_caches`, but older versions did not. Their trace is an enabled service whose caches Nix uses.
-            let is_first =
-                desired.new_caches.is_none() && !(was_enabled && node.is_used_in(&desired));
-            node.install(&mut desired, &store_dir(), is_first || has_joined, follows);
+            // `install` sets `new_caches`, but older versions did not. Their trace is an enabled service whose caches
+            // Nix uses.
+            let was_installed =
+                desired.new_caches.is_some() || (was_enabled && node.is_used_in(&desired));
+            let is_first = !was_installed || has_joined;
+            let pushed = args.push.as_ref();
+            let follows = args.follow_new_caches.or_else(NewCachePolicy::saved_answer);
+            node.install(&mut desired, &store_dir(), is_first, pushed, follows);
         }
         Err(_) if changes.dry_run => add_placeholder(&mut desired, &client),
         Err(error) => return Err(error),

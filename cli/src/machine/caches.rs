@@ -148,18 +148,21 @@ impl NodeCaches {
         setup.new_caches = Some(new_caches);
     }
 
-    /// Makes the changes of `install`. `answer` says whether Nix may use future caches too. `adds_all` adds all public
-    /// caches, and is set only at the first `install` or on joining, so that a refused cache does not come back.
+    /// Makes the changes of `install`, which trusts `main` and the cache `pushed`. With `answer`, the operator accepts
+    /// or declines the other public caches. `is_first` is set only at the first `install` or on joining, so that a
+    /// removed cache does not come back unless it is named.
     pub(crate) fn install(
         &self,
         setup: &mut MachineSetup,
         store_dir: &str,
-        adds_all: bool,
+        is_first: bool,
+        pushed: Option<&CacheName>,
         answer: Option<bool>,
     ) {
-        if adds_all {
-            let caches = self.caches.iter();
-            for cache in caches.filter(|cache| cache.is_safe_for_all_users(store_dir)) {
+        for cache in &self.caches {
+            let is_default = cache.name.as_str() == "main" || answer == Some(true);
+            let is_wanted = pushed == Some(&cache.name) || (is_first && is_default);
+            if is_wanted && cache.is_safe_for_all_users(store_dir) {
                 setup.use_cache(&cache.name, &cache.substituter);
             }
         }

@@ -1,4 +1,4 @@
-//! Stores the operator's answer at `install` on whether the cluster's future caches go into nix.conf automatically.
+//! Stores `install --follow-new-caches`: whether the cluster's future caches go into nix.conf automatically.
 //!
 //! **Shape** of the file: `yes`, `no` or `unasked`, then the caches that have been seen, one on each line. So a cache
 //! that the operator has refused, or removes again, stays out.
@@ -15,7 +15,7 @@ pub(crate) struct NewCachePolicy {
 }
 
 impl NewCachePolicy {
-    /// The operator's answer; `None` if the question was never asked.
+    /// The operator's answer; `None` if the option was never given.
     pub(crate) fn saved_answer() -> Option<bool> {
         Self::parse(&fs::read_to_string(FILE).ok()?)?.is_agreed
     }

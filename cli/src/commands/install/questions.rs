@@ -1,38 +1,29 @@
-//! The questions of `install`: whether to share the Nix store with the cluster's members, and whether Nix should trust
-//! caches that are added later. They come before the first change, so Ctrl-C leaves nothing behind.
+//! The questions of `install`: whether to share the Nix store, and its builds, with the cluster's members. They come
+//! before the first change, so Ctrl-C leaves nothing behind.
 
 use attic_node_core::api::sharing::StoreOfferStatus;
 use attic_node_core::config::data_dir::DataDir;
 use attic_node_core::nix_store::saved_sharing_status;
 
-use crate::args::setup::InstallArgs;
 use crate::args::share::ShareConsentArgs;
 use crate::commands::install::rights::{is_keyless, may_write};
 use crate::context::Context;
 use crate::exit::Result;
-use crate::machine::new_caches::NewCachePolicy;
 use crate::machine::service::data_dir;
 use crate::steps::sharing;
 
 /// The options, with the operator's answers in place of those that were left out.
-pub(super) struct InstallAnswers {
-    pub(super) share: ShareConsentArgs,
-    pub(super) follows: Option<bool>,
-}
-
 pub(super) async fn ask(
     service: &Context,
-    args: &InstallArgs,
+    share: ShareConsentArgs,
     ticket: Option<&str>,
-) -> Result<InstallAnswers> {
+) -> Result<ShareConsentArgs> {
     let ui = &service.ui;
-    let mut share = args.share;
-    let mut follows = args.follow_new_caches.or_else(NewCachePolicy::saved_answer);
-    if ui.is_interactive() && !share.dry_run {
-        share = sharing::ask(ui, share, &expected_offer(service, ticket).await?);
-        follows.get_or_insert_with(|| ui.ask(NEW_CACHES_QUESTION));
+    if !ui.is_interactive() || share.dry_run {
+        return Ok(share);
     }
-    Ok(InstallAnswers { share, follows })
+    let offer = expected_offer(service, ticket).await?;
+    Ok(sharing::ask(ui, share, &offer))
 }
 
 /// Predicts the sharing status that the node will have once it runs and has joined, which decides what is asked. Local
@@ -51,8 +42,3 @@ async fn expected_offer(service: &Context, ticket: Option<&str>) -> Result<Store
     offer.cannot_sign = (!can_sign).then(|| format!("this node may not sign for {cache}"));
     Ok(offer)
 }
-
-const NEW_CACHES_QUESTION: &str = "\
-Nix can also use the public caches that the cluster gains later, without asking.
-Whoever may create or write such a cache can then run code on this machine.
-Trust caches that are added later?";

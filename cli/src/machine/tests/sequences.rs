@@ -58,7 +58,9 @@ impl SetupCommand {
             (Self::Install { .. }, 0) => desired.service = Some(ServiceGoal::Running),
             (Self::Install { push, follows }, _) => {
                 node.correct(desired, is_abandoned);
-                node.install(desired, STORE, desired.new_caches.is_none(), follows);
+                let pushed = push.then_some(&cache(0).name);
+                let is_first = desired.new_caches.is_none();
+                node.install(desired, STORE, is_first, pushed, follows);
                 if push {
                     desired.push_hook = HookState::running("push".to_owned());
                     desired.pusher = Some(cache(0).name.clone());
@@ -189,8 +191,11 @@ impl SequenceRun {
         let caches = &self.world.node.caches;
         let name = |index: usize| caches[index % caches.len()].name.clone();
         match command {
-            SetupCommand::Install { follows, .. } => {
-                if !self.is_installed {
+            SetupCommand::Install { push, follows } => {
+                if push || !self.is_installed {
+                    self.agreed.insert(name(0));
+                }
+                if !self.is_installed && follows == Some(true) {
                     self.agreed
                         .extend(caches.iter().map(|cache| cache.name.clone()));
                 }

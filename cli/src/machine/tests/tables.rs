@@ -2,6 +2,8 @@
 
 use std::path::Path;
 
+use attic_store::CacheName;
+
 use super::world::{CONF, FakeMachine, STORE};
 use crate::machine::hook::HookState;
 use crate::machine::netrc::NetrcLogin;
@@ -12,12 +14,38 @@ use crate::machine::setup::{MachineSetup, ServiceGoal};
 use crate::machine::step::SetupStep;
 use crate::path_filter::FilterArgs;
 
+/// Runs `install --push` for the newest cache.
 fn install(world: &mut FakeMachine) -> Vec<SetupStep> {
     let node = world.node.clone();
+    let pushed = node.caches.last().map(|cache| &cache.name);
     world.apply(|desired| {
         desired.service = Some(ServiceGoal::Running);
-        node.install(desired, STORE, true, None);
+        node.install(desired, STORE, true, pushed, None);
     })
+}
+
+#[test]
+fn install_trusts_main_and_the_pushed_cache_and_others_only_on_request() {
+    for (is_first, pushed, follows, expected) in [
+        (true, None, None, &["main"][..]),
+        (true, None, Some(false), &["main"]),
+        (true, Some("team"), None, &["main", "team"]),
+        (true, Some("private"), None, &["main"]),
+        (true, None, Some(true), &["main", "pr", "team"]),
+        (false, Some("team"), None, &["team"]),
+    ] {
+        let mut world = FakeMachine::new("");
+        for name in ["pr", "team", "private"] {
+            world.create(name);
+        }
+        world.node.caches[3].is_public = false;
+        let node = world.node.clone();
+        let pushed: Option<CacheName> = pushed.map(|name| name.parse().unwrap());
+        world.apply(|desired| node.install(desired, STORE, is_first, pushed.as_ref(), follows));
+        let url = |name| format!("http://127.0.0.1:7745/{name}");
+        let urls = expected.iter().map(url).collect();
+        assert_eq!(world.loaded_words("extra-substituters"), urls);
+    }
 }
 
 #[test]
@@ -52,7 +80,7 @@ fn a_tenants_cache_is_neither_installed_nor_followed() {
         world.node.clone()
     };
     let node = create_tenants(&mut world, "earlier");
-    world.apply(|desired| node.install(desired, STORE, true, Some(true)));
+    world.apply(|desired| node.install(desired, STORE, true, None, Some(true)));
     let node = create_tenants(&mut world, "later");
     world.apply(|desired| node.add_new_caches(desired, STORE));
     let main = node.caches[0].substituter.url.clone();

@@ -209,7 +209,7 @@ fn on_a_terminal_the_questions_come_first_and_once_and_a_summary_last() {
                 assert!(summary.contains(text), "no {text:?}");
             }
         };
-    check(&first, "", r"\n\n", 2, "does not share its Nix store");
+    check(&first, "", r"\n", 1, "does not share its Nix store");
     first.root_ok("systemctl stop attic-node");
     check(
         &first,
@@ -221,7 +221,7 @@ fn on_a_terminal_the_questions_come_first_and_once_and_a_summary_last() {
 
     // It cannot sign builds, so it is not asked about them.
     let ticket = printed(first.root("attic-node invite"));
-    check(&reader, &ticket, r"y\n\n", 2, "shares the packages");
+    check(&reader, &ticket, r"y\n", 1, "shares the packages");
 }
 
 #[test]

@@ -31,6 +31,23 @@ fn commands_that_run_at_once_with_the_follower_all_take_effect() {
 }
 
 #[test]
+fn a_new_member_trusts_only_main_and_the_cache_that_it_pushes_to() {
+    let mut lab = MachineLab::new();
+    let [server, laptop] = [lab.machine(), lab.machine()];
+    server.root_ok(
+        "attic-node install; attic-node cluster init
+        attic-node cache create pr --public; attic-node cache create team --public",
+    );
+    let ticket = printed(server.root("attic-node invite --write team"));
+    laptop.root_ok(&format!("attic-node install {ticket} --push team"));
+    let trusted = ["main", "team", "pr"].map(|cache| {
+        let key = printed(server.root(&format!("attic-node key show {cache}")));
+        trusts(&laptop, &key)
+    });
+    assert_eq!(trusted, [true, true, false]);
+}
+
+#[test]
 fn install_brings_back_neither_a_refused_cache_nor_an_ended_key() {
     let mut lab = MachineLab::new();
     let machine = lab.machine();
