@@ -256,7 +256,7 @@ fn an_existing_cache_keeps_its_key_unless_it_is_empty() {
     attic.add_path(main, &paths[0], "zstd", usize::MAX);
     attic.add_path(used, &paths[1], "zstd", usize::MAX);
     let node = TestNode::start();
-    node.run_ok(&["cache", "create", "used"]);
+    node.run_ok(&["cache", "create", "used", "--public"]);
     node.run_ok(&["push", "used", &paths[0]]);
     let own_key = node.public_key("used");
 

@@ -41,7 +41,7 @@ fn nix_follows_keys_and_caches_after_the_founder_is_gone() {
         ))
         .succeeds();
     second.root_ok(
-        "attic-node cache create extra; attic-node key rotate main --keep-old 2s --no-confirm",
+        "attic-node cache create extra --public; attic-node key rotate main --keep-old 2s --no-confirm",
     );
     let [new_key, extra_key] = ["main", "extra"].map(|cache| key_of(&second, cache));
     for machine in [&second, &third] {

@@ -111,7 +111,7 @@ fn a_join_by_hand_reports_no_fault_with_nixpkgs_with_newer_nix() {
     debian.root_ok(
         "attic-node install; attic-node cluster init; attic-node cache create team --private",
     );
-    let ticket = printed(debian.root("attic-node invite"));
+    let ticket = printed(debian.root("attic-node invite --read '*'"));
     let nixos = like_nixos(&mut lab);
     switch(&nixos, r#"followCaches = [ "main" ];"#);
     await_key(&nixos, &printed(nixos.root("attic-node key show main")));

@@ -387,7 +387,7 @@ fn with_a_generated_nix_conf_no_key_is_copied_or_advised() {
         .succeeds()
         .prints("Nix substitutes from");
 
-    machine.root_ok("attic-node cache create extra");
+    machine.root_ok("attic-node cache create extra --public");
     for command in ["use extra --system", "doctor extra"] {
         let refused = machine.root(&format!("attic-node {command} 2>&1")).fails();
         let shown = wait_for_output(refused, "`services.attic-node.followCaches`");

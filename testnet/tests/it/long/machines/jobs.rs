@@ -366,7 +366,8 @@ fn a_job_is_ended_only_by_itself_or_after_its_death() {
 #[test]
 fn a_job_runs_the_operators_hook_and_leaves_out_sources_and_the_builds_of_an_exec() {
     let site = CiRunnerFixture::new();
-    site.office.run_ok(&["cache", "create", "other"]);
+    site.office
+        .run_ok(&["cache", "create", "other", "--public"]);
     let other = site
         .office
         .issue_token("alice", &["--pull", "other", "--push", "other"]);
@@ -559,9 +560,9 @@ fn a_job_fetches_from_further_caches_and_pushes_only_to_its_own() {
     let site = CiRunnerFixture::new();
     let office = &site.office;
     let runner = &site.runner;
-    office.run_ok(&["cache", "create", "pr"]);
+    office.run_ok(&["cache", "create", "pr", "--public"]);
     office.run_ok(&["cache", "create", "vault", "--private"]);
-    let ticket = printed(office.run(&["invite", "--write", "pr", "--open"]));
+    let ticket = printed(office.run(&["invite", "--read", "*", "--write", "pr", "--open"]));
     let token = office.issue_token("pr", &["--pull", "*", "--push", "pr"]);
     let settings = || printed(runner.root("cat /etc/nix/nix.conf; ls /etc/nix"));
     let before = settings();

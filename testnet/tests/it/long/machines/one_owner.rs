@@ -53,7 +53,7 @@ fn install_brings_back_neither_a_refused_cache_nor_an_ended_key() {
     let machine = lab.machine();
     machine.root_ok(
         r#"systemctl mask attic-node-follow; attic-node install --follow-new-caches=false
-        attic-node invite; attic-node cache create refused
+        attic-node invite; attic-node cache create refused --public
         printf '[http]\nlisten = "127.0.0.1:7000"\n' >> /etc/attic-node/config.toml; systemctl restart attic-node"#,
     );
     let [old, new] = replace_key(&machine);

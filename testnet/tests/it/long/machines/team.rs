@@ -220,7 +220,7 @@ fn the_administrator_sees_a_laptop_that_has_lost_a_cache_which_was_made_again() 
     let key = printed(server.root("attic-node key show main"));
     server.root_ok("systemctl stop attic-node-follow; attic-node cache destroy main --no-confirm");
     until("Nix to drop the cache", || !trusts(&laptop, &key));
-    server.root_ok("attic-node cache create main");
+    server.root_ok("attic-node cache create main --public");
     let is_reported = || printed(server.root("attic-node peers --json")).contains("made again");
     until("the warning", is_reported);
     laptop.root_ok("attic-node use main --system");

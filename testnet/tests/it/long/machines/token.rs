@@ -128,6 +128,6 @@ fn the_hint_for_a_tenant_whom_the_daemon_does_not_trust_works_as_printed() {
 fn install_warns_of_pushing_to_a_tenants_cache() {
     let mut lab = MachineLab::new();
     lab.machine()
-        .root("attic-node install; attic-node cache create hers --tenant; attic-node install --push hers")
+        .root("attic-node install; attic-node cache create hers --tenant --public; attic-node install --push hers")
         .prints("the tenant can read this machine's builds");
 }

@@ -117,7 +117,10 @@ fn an_image_and_its_test(team: &TeamMachines, record: &mut WorkweekLog) {
 }
 
 fn a_public_job(team: &TeamMachines, record: &mut WorkweekLog) {
-    let ticket = printed(team.server.root("attic-node invite --write main --open"));
+    let ticket = printed(
+        team.server
+            .root("attic-node invite --read '*' --write main --open"),
+    );
     let ci = |subcommand| format!("ATTIC_NODE_TICKET={ticket} attic-node ci {subcommand}");
     team.runner.root_ok(&ci("start main"));
     let script = "echo the release > app/main.txt; nix-build app -A host -A tests";
