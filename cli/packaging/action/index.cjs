@@ -13,6 +13,9 @@ const DEPENDABOT_EVENTS = /^(pull_request(_review(_comment)?)?|push|create|deplo
 /** @param {string} name */
 const input = (name) => (process.env[`INPUT_${name.toUpperCase()}`] ?? "").trim();
 
+/** @param {string} text */
+const quote = (text) => `'${text.replaceAll("'", "'\\''")}'`;
+
 /** Root and the owner of a single-user Nix need no sudo. */
 function ownsNix() {
   try {
@@ -34,19 +37,22 @@ function getsNoSecrets() {
 }
 
 /**
- * Secrets go through the environment, where other users cannot see them.
+ * Secrets go through the environment, where other users cannot see them. sudo would log the values of the variables
+ * that it keeps, so a shell behind it reads them from standard input.
  * @param {string[]} args
  * @returns {number} the program's exit code
  */
 function run(args) {
   const given = ["ticket", "endpoint", "token"].filter(input).map((name) => [`ATTIC_NODE_${name.toUpperCase()}`, input(name)]);
   const env = { ...process.env, ...Object.fromEntries(given) };
-  // sudo-rs keeps only variables that are named. Any sudo would replace PATH, on which both programs lie.
-  const names = Object.keys(env).filter((name) => NEEDED.test(name));
-  const preserve = names.length > 0 ? [`--preserve-env=${names.join(",")}`] : [];
-  const sudo = ownsNix() ? [] : ["sudo", "--non-interactive", ...preserve, "env", `PATH=${env.PATH}`, "HOME=/root"];
+  // sudo also replaces PATH, on which both programs lie.
+  const kept = Object.entries(env).filter(([name]) => name === "PATH" || NEEDED.test(name));
+  const assignments = kept.map(([name, value]) => `${name}=${quote(value ?? "")}`);
+  const script = `export HOME=/root ${assignments.join(" ")}; exec "$@"\n`;
+  const needsSudo = !ownsNix();
+  const sudo = needsSudo ? ["sudo", "--non-interactive", "sh", "-s", "--"] : [];
   const [program, ...words] = [...sudo, input("program") || "attic-node", "ci", ...args];
-  const { status, error } = spawnSync(program, words, { env, stdio: "inherit" });
+  const { status, error } = spawnSync(program, words, { env, input: needsSudo ? script : undefined, stdio: ["pipe", "inherit", "inherit"] });
   if (error) console.log(`::error::cannot run ${program}: ${error.message}`);
   return status ?? 1;
 }

@@ -14,6 +14,7 @@ use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::files::{self, SecretReaders};
 use crate::format::chain;
+use crate::input::secret;
 use crate::ui::Ui;
 use crate::unattended::job::CiJob;
 
@@ -43,7 +44,7 @@ pub(super) fn save_token(job: &CiJob, token: &str) -> Result<()> {
 async fn identity_token(audience: &str) -> Result<String> {
     let variable = |name| env::var(name).ok().filter(|value| !value.is_empty());
     if let Some(token) = variable("ATTIC_NODE_ID_TOKEN") {
-        return Ok(token);
+        return secret::read(&token).map_err(CliError::file("read identity token", &token));
     }
     let url = variable("ACTIONS_ID_TOKEN_REQUEST_URL").and_then(|url| Url::parse(&url).ok());
     let bearer = variable("ACTIONS_ID_TOKEN_REQUEST_TOKEN");

@@ -36,10 +36,8 @@ pub(super) async fn run(context: &Context, dir: &JobDir, args: &CiStartArgs) -> 
     let store = LocalStore::system();
     settings::check_allowed(&store)?;
     let ticket = env::var("ATTIC_NODE_TICKET").unwrap_or_default();
-    let ticket = match ticket.trim() {
-        "" => None,
-        text => Some(ticket::read(text)?),
-    };
+    // A job without its secret has an empty variable, or with `-` an empty standard input.
+    let ticket = Some(ticket::read(ticket.trim())?).filter(|ticket| !ticket.is_empty());
     let endpoint = match context.global_args().endpoint.as_deref() {
         None | Some("") => None,
         Some(_) => context.named_endpoint()?.map(|url| url.to_string()),

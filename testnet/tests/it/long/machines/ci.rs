@@ -16,8 +16,8 @@ use testnet::node::TestNode;
 use testnet::program::{self, ProgramOutcome, until};
 use testnet::sys::{temp_dir, unix_time};
 
-use super::{MachineLab, build, derivation, printed};
-use crate::docs::repository;
+use super::{MachineLab, build, derivation, fetch, printed};
+use crate::docs::{command, repository};
 use crate::workstation::Workstation;
 
 /// Runs the action's script as GitHub's runner does. The machine has no Node.js, so the script runs
@@ -37,8 +37,7 @@ pub(super) fn run_action(
     let script = format!(
         "#!/bin/sh\nenv | grep -E '^(ATTIC_NODE_(TI|TO|EN)|ACTIONS_)' > \"${{0%/*}}/variables\"\nexec nsenter {words} sh \"$@\"\n"
     );
-    fs::write(&program, script).unwrap();
-    fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
+    write_script(&program, &script);
     let mut node = Command::new("node");
     node.arg(repository("cli/packaging/action/index.cjs"))
         .env("INPUT_PROGRAM", program)
@@ -230,4 +229,73 @@ fn the_action_pushes_results_that_the_runner_had_already() {
         node.address(), node.token()
     )).exits_with(1).prints("not pushed: ./missing");
     node.read_complete(&path);
+}
+
+/// Stands in for sudo: it clears the environment, and logs the arguments and the variables that it keeps.
+const SUDO: &str = r#"#!/bin/sh
+kept=
+while :; do
+    case $1 in
+        --preserve-env=*) for name in $(echo "${1#*=}" | tr , ' '); do kept="$kept $name=$(printenv "$name")"; done ;;
+        -*) ;;
+        *) break ;;
+    esac
+    shift
+done
+echo "$kept $*" >> "${0%/*}/sudo.log"
+exec env -i PATH=/usr/bin:/bin HOME=/root $kept "$@"
+"#;
+
+fn write_script(file: &Path, text: &str) {
+    fs::write(file, text).unwrap();
+    fs::set_permissions(file, fs::Permissions::from_mode(0o755)).unwrap();
+}
+
+#[test]
+fn the_action_passes_secrets_through_sudo_without_getting_them_logged() {
+    let runner = Workstation::new();
+    write_script(&runner.file("sudo"), SUDO);
+    write_script(&runner.file("program"), "#!/bin/sh\nenv\n");
+    // The Action calls sudo for a user other than root who may not write /nix/var/nix, which is missing here.
+    fs::write(runner.file("user.cjs"), "process.getuid = () => 1000;").unwrap();
+    let action = repository("cli/packaging/action/index.cjs");
+    let called = runner.run_ok(&format!(
+        r#"export PATH=$PWD:$PATH GITHUB_STATE=state INPUT_PROGRAM=program INPUT_TICKET=secret-1 INPUT_TOKEN=secret-2
+        export ACTIONS_ID_TOKEN_REQUEST_TOKEN=secret-3 NIX_CONFIG="it's \$secret-4"
+        node --require ./user.cjs {action:?}"#
+    ));
+    for variable in [
+        "ATTIC_NODE_TICKET=secret-1",
+        "ATTIC_NODE_TOKEN=secret-2",
+        "ACTIONS_ID_TOKEN_REQUEST_TOKEN=secret-3",
+        "NIX_CONFIG=it's $secret-4",
+    ] {
+        assert!(called.stdout.contains(variable), "{called}");
+    }
+    let log = fs::read_to_string(runner.file("sudo.log")).unwrap();
+    assert!(log.contains("ci start") && !log.contains("secret"), "{log}");
+}
+
+#[test]
+fn the_manuals_commands_push_without_getting_the_ticket_logged() {
+    let mut lab = MachineLab::new();
+    let [office, runner] = [lab.machine(), lab.machine()];
+    office.root_ok("attic-node install");
+    let ticket = printed(office.root("attic-node invite --write main --open"));
+    write_script(&lab.files.path().join("sudo"), SUDO);
+    runner.root_ok("cp /mnt/sudo /usr/local/bin");
+    let step = |ticket: &str, words: &str, options: &str| {
+        let line = command("guides/ci.md", "GitLab CI and others", words);
+        runner.root_ok(&format!(
+            "export CI_JOB_ID=1 ATTIC_NODE_TICKET={ticket}; {line} {options}"
+        ))
+    };
+    let start = "=- attic-node ci start";
+    step("", start, "--allow-read-only").prints("runs without the cache");
+    step(&ticket, start, "");
+    let path = build(&runner, "app");
+    step(&ticket, "CI_JOB_ID attic-node ci finish", "");
+    fetch(&office, &path);
+    let log = printed(runner.root("cat /usr/local/bin/sudo.log"));
+    assert!(log.contains("ci finish") && !log.contains(&ticket), "{log}");
 }
