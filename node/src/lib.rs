@@ -137,6 +137,7 @@ mod tests;
 pub use bucket::objects;
 pub use bucket::s3::BucketSetupError;
 pub use caches::CacheError;
+pub use caches::content_path::is_content_addressed;
 pub use cluster::error::ClusterStartError;
 pub use cluster::files::ClusterFileError;
 pub use service::prerequisites;

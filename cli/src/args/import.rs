@@ -53,8 +53,8 @@ pub(crate) struct ImportNixCacheArgs {
     /// Cache to import to
     #[arg(long, value_name = "CACHE", default_value = "main", value_parser = parse_cache_name)]
     pub(crate) to: CacheName,
-    /// Import only paths signed by this key, `name:base64` (repeatable) [default: all; the cache
-    /// signs them]
+    /// Import only paths signed by this key, `name:base64` (repeatable) [default: from a server,
+    /// what this machine's Nix trusts; from a directory, all]
     #[arg(long, value_name = "KEY", value_parser = public_key)]
     pub(crate) signed_by: Vec<PublicKey>,
     #[command(flatten)]

@@ -15,8 +15,10 @@ use crate::commands::import::report::ImportReport;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::{chain, count};
-use crate::import::static_cache::StaticCache;
+use crate::import::static_cache::{ImportTrust, StaticCache};
 use crate::import::{NarSource, SourcePaths};
+use crate::nix::program::NixRunError;
+use crate::nix::settings::NixSettings;
 use crate::nix::{Closure, LocalPath};
 use crate::push::plan::DecisionTally;
 use crate::push::{PlanOptions, PlannedPush, PushEvent, PushObserver, UploadOptions};
@@ -53,7 +55,13 @@ async fn import_nix_cache(context: &Context, args: ImportNixCacheArgs) -> Result
         (true, false) => return Err(CliError::Usage(UNLISTED.to_owned())),
     };
     let to = import.client.cache(&args.to).await?;
-    let trusted = TrustedKeys::new(args.signed_by);
+    let trust = if !args.signed_by.is_empty() {
+        ImportTrust::SignedBy(TrustedKeys::new(args.signed_by))
+    } else if source.is_listable() {
+        ImportTrust::All
+    } else {
+        trust_of_nix(&args.from)?
+    };
     let destination = CacheImportJob {
         cache: to.name,
         exists: true,
@@ -67,13 +75,13 @@ async fn import_nix_cache(context: &Context, args: ImportNixCacheArgs) -> Result
         import.begin_cache(&destination.cache, "there", roots.len() as u64)?;
         // Only one group is in memory at a time, with those of its references that no earlier group had.
         for group in roots.chunks(ROOTS_AT_ONCE) {
-            let (found, missing) = source.closure(group, &mut seen, &trusted).await?;
+            let (found, missing) = source.closure(group, &mut seen, &trust).await?;
             absent.extend(missing);
             import.import_paths(&destination, found).await?;
         }
     } else {
         let mut found;
-        (found, absent) = source.closure(&roots, &mut seen, &trusted).await?;
+        (found, absent) = source.closure(&roots, &mut seen, &trust).await?;
         for path in args.paths {
             if absent.remove(&path.hash) {
                 let reason = format!("{} does not have it", args.from);
@@ -92,6 +100,19 @@ async fn import_nix_cache(context: &Context, args: ImportNixCacheArgs) -> Result
         ));
     }
     import.report.finish()
+}
+
+/// What this user's Nix would take from the server at `url`. A machine without Nix trusts no key.
+fn trust_of_nix(url: &str) -> Result<ImportTrust> {
+    let settings = match NixSettings::of_user() {
+        Ok(settings) => settings,
+        Err(NixRunError::Start(_)) => NixSettings::default(),
+        Err(error) => return Err(CliError::NixSettings(error)),
+    };
+    if settings.skips_signatures(url) {
+        return Ok(ImportTrust::All);
+    }
+    Ok(ImportTrust::LikeNix(settings.trusted_keys()))
 }
 
 struct ImportRun<'a> {

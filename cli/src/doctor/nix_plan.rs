@@ -11,8 +11,7 @@ use attic_node_core::api::command_hints::ShellContext;
 use attic_node_core::api::diagnosis::ServedPath;
 use attic_node_core::api::inspect::Problem;
 use attic_node_core::api::inspect::Severity::{Error, Notice, Warning};
-use attic_node_core::config::nix_conf::parse_key;
-use attic_store::{PathInfo, Signature, StoreDir, StorePath, TrustedKeys};
+use attic_store::{PathInfo, Signature, StoreDir, StorePath};
 
 use crate::client::Client;
 use crate::doctor::prove;
@@ -296,12 +295,7 @@ pub(super) fn is_trusted<'a>(
     if info.ca.is_some() || settings.skips_signatures(url) {
         return true;
     }
-    // Nix keeps only the first key of each name.
-    let mut names = BTreeSet::new();
-    let first = settings
-        .list(TRUSTED_KEYS)
-        .filter(|key| names.insert(key.split(':').next()));
-    let keys = TrustedKeys::new(first.filter_map(parse_key));
+    let keys = settings.trusted_keys();
     let signatures: Vec<Signature> = signatures.filter_map(|text| text.parse().ok()).collect();
     keys.verify(&info.fingerprint(&StoreDir::default()), &signatures)
         .is_some()

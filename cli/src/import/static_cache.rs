@@ -5,10 +5,11 @@ use std::fs::File;
 use std::io::{self, BufReader, Cursor, Read};
 use std::path::{Component, Path, PathBuf};
 
+use attic_node_core::is_content_addressed;
 use attic_node_core::sys::decode::{ContentEncoding, Decoder};
 use attic_node_core::sys::web::WebClient;
 use attic_store::cache_info::NixCacheInfo;
-use attic_store::narinfo::NarInfo;
+use attic_store::narinfo::{NarInfo, PathInfo};
 use attic_store::signature::TrustedKeys;
 use attic_store::store_path::{StoreDir, StorePathHash};
 use reqwest::Url;
@@ -30,6 +31,15 @@ enum CacheLocation {
     Directory(PathBuf),
     /// Its URL ends in a slash.
     Web(Box<WebClient>, Url),
+}
+
+/// Which paths may be imported. The destination signs them, so all of its users will trust them.
+pub(crate) enum ImportTrust {
+    All,
+    /// The keys of `--signed-by`.
+    SignedBy(TrustedKeys),
+    /// The keys that this machine's Nix trusts. As in Nix, a content-addressed path needs no signature.
+    LikeNix(TrustedKeys),
 }
 
 impl StaticCache {
@@ -76,15 +86,15 @@ impl StaticCache {
         Ok(hashes)
     }
 
-    /// Returns the closure of `roots`, without the paths in `seen`, and the hash parts of missing paths. If `trusted`
-    /// has keys, one must have signed each path. Keeps the narinfos in memory, about a KiB each.
+    /// Returns the closure of `roots`, without the paths in `seen`, and the hash parts of missing paths. Paths that
+    /// `trust` refuses are unusable. Keeps the narinfos in memory, about a KiB each.
     ///
     /// **Errors**: the first narinfo that cannot be read, unless it is merely malformed.
     pub(crate) async fn closure(
         &self,
         roots: &[StorePathHash],
         seen: &mut BTreeSet<StorePathHash>,
-        trusted: &TrustedKeys,
+        trust: &ImportTrust,
     ) -> Result<(SourcePaths, BTreeSet<StorePathHash>)> {
         let mut found = BTreeMap::new();
         let mut absent = BTreeSet::new();
@@ -118,15 +128,11 @@ impl StaticCache {
             let info = &narinfo.info;
             let references = info.references.iter().map(|path| *path.hash());
             todo.extend(references.filter(|hash| seen.insert(*hash)));
-            let is_signed = || {
-                let fingerprint = info.fingerprint(&self.store_dir);
-                trusted.verify(&fingerprint, &info.signatures).is_some()
-            };
             let mut refuse = |why: &str| unusable.push((info.path.to_string(), why.to_owned()));
             if *info.path.hash() != hash {
                 refuse("its narinfo is about another path");
-            } else if !trusted.keys().is_empty() && !is_signed() {
-                refuse("no key that was named signed it");
+            } else if let Err(reason) = trust.check(info, &self.store_dir) {
+                refuse(reason);
             } else {
                 let info = narinfo.info;
                 let location = narinfo.url.into();
@@ -204,6 +210,22 @@ impl NarSource for StaticCache {
     }
 }
 
+impl ImportTrust {
+    /// **Errors**: the reason why the path is refused.
+    fn check(&self, info: &PathInfo, store_dir: &StoreDir) -> Result<(), &'static str> {
+        let (keys, refusal) = match self {
+            Self::All => return Ok(()),
+            Self::LikeNix(_) if is_content_addressed(info, store_dir) => return Ok(()),
+            Self::LikeNix(keys) => (keys, UNTRUSTED),
+            Self::SignedBy(keys) => (keys, "no key that was named signed it"),
+        };
+        match keys.verify(&info.fingerprint(store_dir), &info.signatures) {
+            Some(_) => Ok(()),
+            None => Err(refusal),
+        }
+    }
+}
+
 /// Detects a NAR's compression from its first bytes, which are more reliable than its narinfo. Only
 /// Brotli has no magic number.
 fn detect_encoding(start: &[u8]) -> ContentEncoding {
@@ -253,6 +275,7 @@ fn stopping_error() -> ImportError {
     ImportError::Malformed("the program is stopping".to_owned())
 }
 
+const UNTRUSTED: &str = "no key that this machine's Nix trusts signed it: name the source's public key with --signed-by";
 const CACHE_INFO: &str = "nix-cache-info";
 const REQUESTS_MAX: usize = 16;
 const BUFFER_LEN: usize = 64 << 10;

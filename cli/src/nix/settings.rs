@@ -3,7 +3,10 @@
 //! Another setting may override it, and the daemon accepts most settings only from trusted users. Both cases are
 //! detected by running Nix.
 
+use std::collections::BTreeSet;
+
 use attic_node_core::config::nix_conf::{assignments, parse_key};
+use attic_store::signature::TrustedKeys;
 
 use crate::nix::program::{NixRunError, QUERY_TIMEOUT, nix, output_within};
 use crate::nix_conf::{Substituter, is_same_cache};
@@ -119,6 +122,15 @@ impl NixSettings {
         let parsed = parse_key(key);
         self.list("trusted-public-keys")
             .any(|word| word == key || (parsed.is_some() && parse_key(word) == parsed))
+    }
+
+    /// The keys whose signatures Nix accepts. It keeps only the first key of each name.
+    pub(crate) fn trusted_keys(&self) -> TrustedKeys {
+        let mut names = BTreeSet::new();
+        self.list("trusted-public-keys")
+            .filter(|key| names.insert(key.split(':').next()))
+            .filter_map(parse_key)
+            .collect()
     }
 
     /// Whether Nix takes paths from this substituter without a trusted signature.

@@ -8,6 +8,11 @@
 use attic_store::{PathInfo, Sha256, StoreDir, StorePathHash, nixbase32};
 use data_encoding::HEXLOWER;
 
+/// Whether `info` has a content address that matches its path, so that Nix takes it without a signature.
+pub fn is_content_addressed(info: &PathInfo, store_dir: &StoreDir) -> bool {
+    info.ca.is_some() && is_consistent(info, store_dir)
+}
+
 /// Whether the content address of `info`, if any, matches its path and, if checkable, its NAR.
 pub(crate) fn is_consistent(info: &PathInfo, store_dir: &StoreDir) -> bool {
     let Some(ca) = &info.ca else { return true };

@@ -12,7 +12,7 @@ use testnet::nix::{NixClient, NixKeyPair, debian_program, dump, random_path};
 use testnet::node::{ISOLATED, TestNode};
 use testnet::program::{self, ProgramOutcome};
 use testnet::static_cache::StaticCache;
-use testnet::sys::base_name;
+use testnet::sys::{base_name, hash_part};
 use testnet::tinyproxy::TinyproxyServer;
 
 use self::server::{AtticCacheRow, FakeAtticServer, contents};
@@ -540,6 +540,46 @@ fn closures_are_imported_from_the_web() {
 }
 
 #[test]
+fn an_import_from_the_web_takes_only_what_nix_trusts() {
+    let cache = StaticCache::serve("migrated-trust-1");
+    let built = random_path("migrated-trust", 1000);
+    let source = NixClient::host().add_file("migrated-trust-source", b"x");
+    cache.add(&[&built, &source], "none");
+    let node = TestNode::start();
+    let url = format!("http://{}", cache.address());
+    let import = |path: &str, key: &str| {
+        let mut import = node.cli().command(&["import", "nix-cache", &url, path]);
+        let settings = format!("require-sigs = true\ntrusted-public-keys = {key}");
+        program::run(import.env("NIX_CONFIG", settings))
+    };
+    let stranger = NixKeyPair::generate("migrated-trust-1").public;
+    import(&source, &stranger).succeeds().prints("1 imported");
+    import(&built, &stranger)
+        .exits_with(1)
+        .prints("--signed-by");
+
+    // The content address of another path proves nothing.
+    let file = |path: &str| {
+        cache
+            .directory()
+            .join(format!("{}.narinfo", hash_part(path)))
+    };
+    let [genuine, of_source] =
+        [&built, &source].map(|path| fs::read_to_string(file(path)).unwrap());
+    let address = of_source.lines().find(|line| line.starts_with("CA: "));
+    fs::write(file(&built), format!("{genuine}{}\n", address.unwrap())).unwrap();
+    import(&built, &stranger)
+        .exits_with(1)
+        .prints("--signed-by");
+    assert_eq!(node.narinfo("main", &built).status, 404);
+
+    fs::write(file(&built), genuine).unwrap();
+    import(&built, &cache.key.public)
+        .succeeds()
+        .prints("1 imported");
+}
+
+#[test]
 fn an_import_from_the_web_takes_the_proxy_of_upstreams() {
     let cache = StaticCache::serve("migrated-proxy-1");
     let path = random_path("migrated-proxy", 1000);
@@ -547,7 +587,10 @@ fn an_import_from_the_web_takes_the_proxy_of_upstreams() {
     let proxy = TinyproxyServer::start(Ipv4Addr::LOCALHOST.into());
     let node = TestNode::start();
     let url = format!("http://{}", cache.address());
-    let mut import = node.cli().command(&["import", "nix-cache", &url, &path]);
+    let signed_by = format!("--signed-by={}", cache.key.public);
+    let mut import = node
+        .cli()
+        .command(&["import", "nix-cache", &url, &path, &signed_by]);
     program::run(import.env("ATTIC_NODE_PULL_THROUGH_PROXY", proxy.url())).succeeds();
     let log = proxy.log();
     assert!(log.contains(&cache.address().to_string()), "{log}");
