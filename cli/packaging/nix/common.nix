@@ -1,5 +1,5 @@
 # The options of the NixOS and nix-darwin modules, and the settings that both make.
-{ config, lib, pkgs, ... }:
+{ config, lib, options, pkgs, ... }:
 let
   inherit (lib) mkOption types;
   cfg = config.services.attic-node;
@@ -40,7 +40,10 @@ let
   flags = flag: lib.concatMapStrings (name: " '--${flag}=${name}'");
   filterFlags = flags "exclude" cfg.pushExclude
     + flags "size-max" (lib.optional (cfg.pushSizeMax != null) (lib.replaceStrings [ " " ] [ "" ] (toString cfg.pushSizeMax)))
-    + lib.optionalString cfg.packagesOnly " --packages-only";
+    + lib.optionalString isPackagesOnlyChosen " --packages-only${lib.optionalString (!cfg.packagesOnly) "=false"}"
+    + lib.optionalString cfg.logs " --logs";
+  # The program has the same default. Until somebody has chosen, `attic-node status` says that builds are left out.
+  isPackagesOnlyChosen = options.services.attic-node.packagesOnly.highestPrio < (lib.mkOptionDefault null).priority;
   # The plain cases. `attic-node doctor` knows more.
   looksLikeRegex = pattern: builtins.match "-.*|.*[.][+].*|([^*]*[-_])?[.][*].*|[^*.]*[A-Za-z][.][*]" pattern != null;
   # The program's own rule. It leaves nothing that a shell or systemd would expand in quotes.
@@ -109,7 +112,7 @@ in
       description = "Like followCaches, for private caches. Nix gets a token for them, so every user of this machine can read them.";
     };
 
-    shareBuilds = lib.mkEnableOption "offering the Nix store, with all that is built on this machine, to the members";
+    shareBuilds = lib.mkEnableOption "offering the Nix store, with the packages that are built on this machine, to the members";
 
     buildOnce = lib.mkEnableOption "waiting for a member that is building the same derivation, instead of building it too";
 
@@ -117,21 +120,23 @@ in
       type = types.nullOr cacheName;
       default = null;
       example = "main";
-      description = "The cache to which all that Nix builds on this machine is pushed, whoever builds it. Shells are not.";
+      description = "The cache to which the packages that Nix builds on this machine are pushed, whoever builds them. See packagesOnly.";
     };
 
     packagesOnly = mkOption {
       type = types.bool;
-      default = false;
-      example = true;
-      description = "Whether `push` and `shareBuilds` publish only builds from a `src`, the files that builds download, and whatever those refer to. Otherwise the cache's readers can read home and system configurations.";
+      default = true;
+      example = false;
+      description = "Whether `push` and `shareBuilds` publish only builds from a `src`, and whatever those refer to. Turn it off only on a dedicated builder: the cache's readers can then read home and system configurations.";
     };
+
+    logs = lib.mkEnableOption "sending build logs, with any secret in them, along with the builds that `push` sends";
 
     pushExclude = mkOption {
       type = types.listOf types.str;
       default = [ ];
       example = [ "*-disk-image" ];
-      description = "Names of paths that `push` leaves out, with those that refer to them. A name has no hash, and `*` stands for any characters. A shared store has settings.nix-store.exclude instead.";
+      description = "Names of paths that `push` leaves out, with those that refer to them. A shared store does not offer them either. A name has no hash, and `*` stands for any characters.";
     };
 
     pushSizeMax = mkOption {
@@ -222,7 +227,7 @@ in
     ++ lib.optional (cfg.privateCaches != [ ] && lacksNetrcSource)
       "services.attic-node.privateCaches cannot give Nix its token, since /etc/determinate/config.json is generated: when ${determinateNetrc} exists, add it to authentication.additionalNetrcSources."
     ++ map (pattern: "services.attic-node has the pattern '${pattern}', which looks like a regular expression: only * is special, and stands for any characters.")
-      (lib.filter looksLikeRegex (cfg.pushExclude ++ lib.toList (cfg.settings.nix-store.exclude or [ ])))
+      (lib.filter looksLikeRegex (lib.toList (cfg.settings.nix-store.exclude or [ ])))
     ++ lib.optional (hasPassword (cfg.settings.pull-through.proxy or ""))
       "services.attic-node.settings puts the password of the proxy into the Nix store: set https_proxy in an environment file of the service."
     ++ map (name: "services.attic-node.push may push nothing, since nix.extraOptions overrides ${name}: remove that line, or move it to nix.settings.")
@@ -236,13 +241,14 @@ in
         http.listen = lib.mkDefault "127.0.0.1:7745";
       }
       (lib.mkIf (cfg.copies != null) { mesh.copies = cfg.copies; })
+      (lib.mkIf (cfg.pushExclude != [ ]) { nix-store.exclude = cfg.pushExclude; })
       (lib.mkIf cfg.shareBuilds { nix-store = { share = true; share-local-builds = true; }; })
     ];
 
     environment.systemPackages = [ cfg.package ];
     environment.etc = lib.mkMerge [
       { "attic-node/config.toml".source = if pkgs.stdenv.buildPlatform.canExecute pkgs.stdenv.hostPlatform then checked else unchecked; }
-      (lib.mkIf cfg.packagesOnly { "attic-node/packages-only".text = "true\n"; })
+      (lib.mkIf isPackagesOnlyChosen { "attic-node/packages-only".text = "${lib.boolToString cfg.packagesOnly}\n"; })
       (lib.mkIf (!managesNix) {
         "attic-node/nix.conf".text = lines;
         # Also without `push`: a running daemon keeps its settings, and fails every build if its hook is missing.

@@ -125,6 +125,18 @@ lib.runTests {
   testPackagesOnlyNeedsNoPush = is
     (map (system: (system { shareBuilds = true; packagesOnly = true; }).environment.etc."attic-node/packages-only".text) [ nixos darwin ])
     [ "true\n" "true\n" ];
+  testPackagesOnlyIsTheDefaultButNoChoice = let config = nixos { push = "main"; }; in is
+    [ config.services.attic-node.packagesOnly (config.environment.etc ? "attic-node/packages-only") ]
+    [ true false ];
+  testDedicatedBuilderSaysSo = let config = nixos { push = "main"; packagesOnly = lib.mkDefault false; }; in is
+    [ (lib.hasInfix " main --packages-only=false " config.systemd.services.attic-node-push.serviceConfig.ExecStart) config.environment.etc."attic-node/packages-only".text ]
+    [ true "false\n" ];
+  testLogsGoOnlyOnRequest = is
+    (map (options: lib.hasInfix " --logs " (darwin ({ push = "main"; } // options)).launchd.daemons.attic-node-push.command) [ { } { logs = true; } ])
+    [ false true ];
+  testExclusionsReachASharedStoreWithoutPush = is
+    (nixos { shareBuilds = true; pushExclude = [ "*.iso" ]; }).services.attic-node.settings.nix-store.exclude
+    [ "*.iso" ];
   testPatternThatMatchesNothing = is
     (map (pattern: refusals (nixos { pushExclude = [ pattern ]; })) [ "*.iso" "" "a'b" "%h" "/nix/store/*" "psz32zc269jz40cx0spbf4rz4k0q39dj-a" ])
     [ 0 1 1 1 1 1 ];

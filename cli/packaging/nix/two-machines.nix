@@ -31,6 +31,8 @@ testers.runNixOSTest {
   };
   nodes.first = {
     services.attic-node.push = "main";
+    # The example has no `src`.
+    services.attic-node.packagesOnly = false;
     # The other interface has the same address on both machines.
     services.attic-node.settings.mesh.announce = [ "/dns4/first/tcp/7746" ];
   };

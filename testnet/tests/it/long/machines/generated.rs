@@ -59,7 +59,7 @@ fn a_machine_of_the_module_joins_pushes_and_follows_a_rotation_that_it_missed_wi
     switch(
         &nixos,
         &format!(
-            r#"{joining} followCaches = [ "main" "mian" ]; privateCaches = [ "team" ]; push = "main";"#
+            r#"{joining} followCaches = [ "main" "mian" ]; privateCaches = [ "team" ]; push = "main"; packagesOnly = false;"#
         ),
     );
     await_key(&nixos, &printed(debian.root("attic-node key show main")));
