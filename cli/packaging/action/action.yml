@@ -18,6 +18,9 @@ inputs:
     description: Names of paths not to push, one a line and without the hash; * stands for any characters
   size-max:
     description: Paths larger than this, such as 2 GiB, are not pushed
+  logs:
+    description: With true, build logs are pushed too, with any secret that a build has printed
+    default: "false"
   paths:
     description: Results to push after the job even if it has not built them, such as ./result, one a line
   allow-read-only:

@@ -66,6 +66,7 @@ if (process.env.STATE_phase === undefined) {
     for (const word of input(name).split(/[\s,]+/).filter(Boolean)) options.push(`--${name}=${word}`);
   }
   if (input("size-max")) options.push(`--size-max=${input("size-max")}`);
+  if (input("logs").toLowerCase() === "true") options.push("--logs");
   if (input("allow-read-only").toLowerCase() === "true" || getsNoSecrets()) options.push("--allow-read-only");
   process.exitCode = run(["start", ...options, "--", input("cache") || "main"]);
   // A start that fails cleans up itself.

@@ -207,6 +207,20 @@ fn the_action_allows_a_job_without_rights_only_if_it_gets_no_secrets_or_asks_for
 }
 
 #[test]
+fn the_action_sends_logs_only_on_request() {
+    let dir = temp_dir();
+    for (input, sends_logs) in [("", false), ("false", false), ("true", true)] {
+        let mut node = Command::new("node");
+        node.arg(repository("cli/packaging/action/index.cjs"))
+            .env("INPUT_PROGRAM", "echo")
+            .env("INPUT_LOGS", input)
+            .env("GITHUB_STATE", dir.path().join("state"));
+        let called = printed(program::run(&mut node));
+        assert_eq!(called.contains("--logs"), sends_logs, "{called}");
+    }
+}
+
+#[test]
 fn a_job_that_fails_has_pushed_its_builds_and_leaves_no_trace() {
     jobs_push_what_they_build(MachineLab::machine);
 }
