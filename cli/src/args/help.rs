@@ -157,8 +157,8 @@ const GROUPS: &[(&str, &[HelpEntry])] = &[
             "attic-node exec main -- nix build",
         ] },
         HelpEntry { subcommand: "ci", page: "guides/ci.md", examples: &[
-            "sudo --preserve-env=ATTIC_NODE_TICKET,CI_JOB_ID attic-node ci start main",
-            "sudo --preserve-env=ATTIC_NODE_TICKET,CI_JOB_ID attic-node ci finish",
+            "printenv ATTIC_NODE_TICKET | sudo --preserve-env=CI_JOB_ID ATTIC_NODE_TICKET=- attic-node ci start main",
+            "sudo --preserve-env=CI_JOB_ID attic-node ci finish",
         ] },
         HelpEntry { subcommand: "import", page: "guides/from-attic.md", examples: &[
             "sudo attic-node import attic --database server.db --storage /var/lib/atticd/storage",

@@ -31,7 +31,8 @@ pub(crate) enum CiCommand {
     ///
     /// With a ticket in ATTIC_NODE_TICKET, starts a node that joins the cluster. Otherwise uses the
     /// node at --endpoint, with ATTIC_NODE_TOKEN, or else with the job's identity: that of GitHub
-    /// Actions, or a token in ATTIC_NODE_ID_TOKEN.
+    /// Actions, or a token in ATTIC_NODE_ID_TOKEN. A ticket or an identity token of `-` is read from
+    /// standard input, which keeps it out of sudo's log.
     ///
     /// All that is built on the machine is pushed, also by other users: on a shared runner, use `exec`.
     Start(CiStartArgs),
