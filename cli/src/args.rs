@@ -636,14 +636,13 @@ pub(crate) enum PinCommand {
         name: PinName,
         /// Path to pin: full path, base name, or a link like `./result`; it must be in the cache
         path: StorePathArg,
-        /// How many revisions of this pin to keep
-        #[arg(long, value_name = "N", default_value = "1",
-              value_parser = clap::value_parser!(u32).range(1..))]
-        keep: u32,
-        /// Let the cache's readers get the path from the URL `/CACHE/pins/NAME` of any member; give it
-        /// each time that the pin moves
-        #[arg(long)]
-        publish: bool,
+        /// How many revisions of this pin to keep [default: as before; 1 for a new pin]
+        #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+        keep: Option<u32>,
+        /// Let the cache's readers get the path from the URL `/CACHE/pins/NAME` of any member
+        /// [default: as before; false for a new pin]
+        #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true", require_equals = true)]
+        publish: Option<bool>,
         #[command(flatten)]
         json: JsonArgs,
     },

@@ -7,7 +7,7 @@ use attic_node_core::api::PinPut;
 use crate::args::PinCommand;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
-use crate::format::{count, date};
+use crate::format::date;
 
 pub(super) async fn run(context: &Context, subcommand: PinCommand) -> Result<()> {
     let ui = &context.ui;
@@ -25,26 +25,12 @@ pub(super) async fn run(context: &Context, subcommand: PinCommand) -> Result<()>
                 let message = format!("{} is only a hash part; name the path in full", path.text);
                 return Err(CliError::Usage(message));
             };
-            let pins = client.pins(&cache).await?;
-            let previous = pins.iter().find(|pin| pin.name == name.as_str());
             let target = PinPut {
                 path,
                 keep,
                 publish,
             };
             let pin = client.put_pin(&cache, name.as_str(), target).await?;
-            if !publish && previous.is_some_and(|pin| pin.published) {
-                ui.warn(
-                    "the pin is no longer published: to publish it, repeat this with --publish",
-                );
-            }
-            if let Some(previous) = previous.filter(|previous| previous.keep > keep) {
-                ui.warn(format_args!(
-                    "the pin now keeps {}, and kept {} before: give --keep each time",
-                    count(keep.into(), "revision"),
-                    previous.keep
-                ));
-            }
             if json.json {
                 return ui.json(&pin);
             }

@@ -1,9 +1,5 @@
 //! Functions for serde's `default` and `skip_serializing_if`.
 
-pub(super) fn one() -> u32 {
-    1
-}
-
 pub(super) fn yes() -> bool {
     true
 }

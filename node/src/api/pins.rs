@@ -3,8 +3,6 @@
 use attic_store::StorePath;
 use serde::{Deserialize, Serialize};
 
-use crate::api::defaults::{is_default, one};
-
 /// One revision of a pin.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PinView {
@@ -20,17 +18,17 @@ pub struct PinView {
     pub published: bool,
 }
 
-/// Sets a pin: the path becomes its newest revision.
+/// Sets a pin: the path becomes its newest revision. An omitted setting stays as it was.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PinPut {
     /// Must be in the cache; for a shared cache, on any node.
     pub path: StorePath,
-    /// How many revisions stay protected, at least 1.
-    #[serde(default = "one")]
-    pub keep: u32,
-    /// Lets the cache's readers get the path at `/{cache}/pins/{pin}`, until the pin is set again.
+    /// How many revisions stay protected, at least 1. A new pin keeps 1.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keep: Option<u32>,
+    /// Lets the cache's readers get the path at `/{cache}/pins/{pin}`. A new pin is not published.
     /// Older nodes refuse this field.
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub publish: bool,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub publish: Option<bool>,
 }

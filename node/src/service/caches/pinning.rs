@@ -23,7 +23,7 @@ use crate::service::caches::manage::require_write_access;
 use crate::service::caches::remove::find_remote_path;
 use crate::sys::clock::unix_now;
 
-/// Pins a path, and waits until the members that store it have received the pin.
+/// Pins a path, and waits until the members that store it have received the pin. Omitted settings stay as they were.
 pub(crate) async fn pin(
     services: &Arc<Services>,
     cache: Arc<Cache>,
@@ -31,13 +31,20 @@ pub(crate) async fn pin(
     request: PinPut,
 ) -> Result<PinView, Failure> {
     check_pin(&pin, request.keep)?;
+    let pinned_cache = Arc::clone(&cache);
+    let name = pin.clone();
+    let revisions = services.blocking(move |services| revisions(services, &pinned_cache, &name));
+    let (keep, published) = match revisions.await?.first() {
+        Some(present) => (present.keep, present.published),
+        None => (1, false),
+    };
     let pin = Pin {
         cache: cache.name.clone(),
         name: pin,
         path: request.path,
-        keep: request.keep,
+        keep: request.keep.unwrap_or(keep),
         created_at: unix_now(),
-        published: request.publish,
+        published: request.publish.unwrap_or(published),
     };
     set_revision(services, cache, pin, None).await
 }
@@ -205,12 +212,12 @@ pub(crate) fn is_pin_name(name: &str) -> bool {
     has_valid_len && !name.starts_with('.') && name.bytes().all(fits)
 }
 
-fn check_pin(name: &str, keep: u32) -> Result<(), Failure> {
+fn check_pin(name: &str, keep: Option<u32>) -> Result<(), Failure> {
     if !is_pin_name(name) {
         let message = "a pin's name is 1 to 128 of 0-9A-Za-z+-._ and does not begin with a dot";
         return Err(Failure::bad_request(message));
     }
-    if !(1..=PIN_KEEP_MAX).contains(&keep) {
+    if keep.is_some_and(|keep| !(1..=PIN_KEEP_MAX).contains(&keep)) {
         let message = format!("a pin keeps 1 to {PIN_KEEP_MAX} revisions");
         return Err(Failure::bad_request(message));
     }

@@ -56,6 +56,27 @@ fn each_rollback_goes_back_one_revision_and_keeps_the_settings() {
 }
 
 #[test]
+fn moving_a_pin_changes_only_the_settings_that_are_given() {
+    for node in [TestNode::start(), TestNode::start_founder(ISOLATED)] {
+        let paths = ["one", "two", "three"].map(|name| random_path(&format!("moved-{name}"), 1000));
+        node.push(&paths).succeeds();
+        let add = |path: &str, options: &[&str]| {
+            node.run_ok(&[&["pin", "add", "main", "app", path], options].concat());
+            let revisions = node.cli().json(&["pin", "list", "main"]);
+            revisions.as_array().unwrap().len()
+        };
+        let resolve = || node.get("/main/pins/app");
+        add(&paths[0], &["--publish", "--keep=3"]);
+        assert_eq!(add(&paths[1], &[]), 2);
+        assert_eq!(resolve().text().trim(), paths[1]);
+        assert_eq!(add(&paths[2], &["--publish=false"]), 3);
+        assert_eq!(resolve().status, 404);
+        assert_eq!(add(&paths[0], &["--keep=2"]), 2);
+        assert_eq!(resolve().status, 404);
+    }
+}
+
+#[test]
 fn a_token_cannot_roll_back_to_an_unpublished_revision() {
     let node = TestNode::start();
     let [hidden, shown] =
