@@ -741,7 +741,7 @@ pub(crate) enum KeyCommand {
         /// Cache name, or NAME:CACHE for that of a login
         #[arg(value_parser = parse_cache_name)]
         cache: CacheName,
-        /// How long the old key and its signatures stay valid [default: forever]
+        /// How long the old key and its signatures stay valid [default: 30d]
         #[arg(long, value_name = "TIME")]
         keep_old: Option<DurationArg>,
         #[command(flatten)]

@@ -194,7 +194,7 @@ const GROUPS: &[(&str, &[HelpEntry])] = &[
         ] },
         HelpEntry { subcommand: "key", page: "operations/recovery.md", examples: &[
             "attic-node key show main",
-            "sudo attic-node key rotate main --keep-old 30d",
+            "sudo attic-node key rotate main",
             "sudo attic-node key import main secret.key",
             "sudo attic-node key retire main KEY",
         ] },

@@ -73,12 +73,12 @@ pub(super) async fn run(context: &Context, subcommand: KeyCommand) -> Result<()>
         let mut retiring = view.retiring_keys.iter();
         let until = match retiring.find(|retiring| retiring.key == *old) {
             Some(retiring) => format!("until {}", date(retiring.until)),
-            None => format!(
-                "for ever, as it was replaced without --keep-old; end it with: {}",
-                ui.command(format_args!("key retire {} {}", view.name, quote(name)))
-            ),
+            None => "for ever".to_owned(),
         };
-        ui.note(format_args!("{name} stays valid {until}"));
+        let retire = ui.command(format_args!("key retire {} {}", view.name, quote(name)));
+        ui.note(format_args!(
+            "{name} stays valid {until}; end it now with: {retire}"
+        ));
     }
     if changed {
         let cache = &view.name;

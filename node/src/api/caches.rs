@@ -141,7 +141,7 @@ pub struct CachePatch {
 pub struct KeyImport {
     /// The key. `Debug` does not show it.
     pub secret_key: String,
-    /// See [`KeyRotate::keep_old_seconds`].
+    /// How long the previous key and its signatures are retained; forever if omitted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keep_old_seconds: Option<u64>,
 }
@@ -161,7 +161,7 @@ pub struct KeyRetire {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct KeyRotate {
-    /// How long the previous key and its signatures are retained; forever if omitted.
+    /// How long the previous key and its signatures are retained; 30 days if omitted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub keep_old_seconds: Option<u64>,
 }

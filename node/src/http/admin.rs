@@ -304,7 +304,8 @@ async fn rotate_key(
     } else {
         KeyRotate::default()
     };
-    switch_key(&server, parse_name(&name)?, None, rotate.keep_old_seconds).await
+    let keep_old = rotate.keep_old_seconds.unwrap_or(KEEP_OLD_KEY_SECONDS);
+    switch_key(&server, parse_name(&name)?, None, Some(keep_old)).await
 }
 
 /// Replaces a cache's signing key, with a generated one if `secret` is `None`. If this node writes the S3 bucket, it
@@ -504,3 +505,5 @@ fn parse_secret(key: &KeyImport) -> Result<SecretKey, Failure> {
 }
 
 const REMOVE_LEN_MAX: u64 = 4 << 20;
+/// Nix remembers a narinfo with its signatures for 30 days (`narinfo-cache-positive-ttl`).
+const KEEP_OLD_KEY_SECONDS: u64 = 30 * 24 * 60 * 60;

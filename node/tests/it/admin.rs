@@ -4,6 +4,7 @@ use attic_node_core::api::{
     CacheView, ErrorBody, GcReply, NodeStatus, PathPage, PinView, RemoveReply, UsageReply,
     VerifyReply,
 };
+use attic_node_core::sys::clock::unix_now;
 use attic_store::{PublicKey, SecretKey, StoreDir, TrustedKeys};
 use hyper::Method;
 use serde_json::json;
@@ -123,6 +124,21 @@ async fn patch_changes_only_what_is_sent() {
     patch(json!({"store_dir": "/gnu/store"})).await.expect(409);
     let after: CacheView = node.api(Method::GET, "caches/main").ok().await;
     assert_eq!(after, expected);
+}
+
+#[tokio::test]
+async fn a_rotation_ends_the_old_key_after_30_days_and_an_import_does_not() {
+    let node = TestNode::start().await;
+    let before = unix_now();
+    let rotated: CacheView = node.api(Method::POST, "caches/main/key/rotate").ok().await;
+    let rotated_at = rotated.retiring_keys[0].until - 30 * 24 * 60 * 60;
+    assert!((before..=unix_now()).contains(&rotated_at));
+
+    let secret = SecretKey::generate("own-1", [3; 32]).unwrap();
+    let import = json!({ "secret_key": secret.to_text() });
+    let imported: CacheView = node.post("caches/main/key/import", &import).await;
+    assert_eq!(imported.old_public_keys.len(), 2);
+    assert_eq!(imported.retiring_keys.len(), 1);
 }
 
 #[tokio::test]
