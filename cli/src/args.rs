@@ -64,8 +64,6 @@ pub(crate) struct GlobalArgs {
     pub(crate) data_dir: Option<PathBuf>,
     /// Address of the node, `http(s)://host:port[/path]` or `unix:/path` [default: the node running
     /// on the data directory]
-    ///
-    /// The admin token in the data directory is sent to any program listening at this address.
     #[arg(
         long,
         global = true,

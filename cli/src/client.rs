@@ -11,7 +11,7 @@ use std::time::Duration;
 use attic_node_core::api::PREFIX;
 use bytes::{Bytes, BytesMut};
 use reqwest::header::{AUTHORIZATION, CONTENT_ENCODING, CONTENT_TYPE, HeaderValue, RETRY_AFTER};
-use reqwest::{Method, Response};
+use reqwest::{ClientBuilder, Method, Response};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::sleep;
@@ -67,7 +67,34 @@ impl Client {
         endpoint: Endpoint,
         token: Option<BearerToken>,
     ) -> Result<Self> {
-        let mut builder = reqwest::Client::builder()
+        let builder = reqwest::Client::builder();
+        Self::build(builder, certificates, endpoint, token)
+    }
+
+    /// A client that checks before each request that `local_node` is running, and sends nothing otherwise.
+    pub(crate) fn for_local_node(
+        local_node: LocalNodeCheck,
+        certificates: ExtraCertificates,
+        endpoint: Endpoint,
+        token: Option<BearerToken>,
+    ) -> Result<Self> {
+        let mut builder = reqwest::Client::builder().no_proxy();
+        if !endpoint.is_https() {
+            // The name has two addresses, and another program may listen on the one that the node does not use.
+            builder = builder.resolve("localhost", local_node.address());
+        }
+        let mut client = Self::build(builder, certificates, endpoint, token)?;
+        client.local_node = Some(local_node);
+        Ok(client)
+    }
+
+    fn build(
+        builder: ClientBuilder,
+        certificates: ExtraCertificates,
+        endpoint: Endpoint,
+        token: Option<BearerToken>,
+    ) -> Result<Self> {
+        let mut builder = builder
             .tls_backend_preconfigured(certificates.client_config())
             .redirect(redirect::within_origin())
             .connect_timeout(CONNECT_TIMEOUT);
@@ -88,12 +115,6 @@ impl Client {
             is_from_login: false,
             retries: RetryPolicy::INTERACTIVE,
         })
-    }
-
-    /// Makes the client check before each request that `local_node` is running, and send nothing otherwise.
-    pub(crate) fn only_to_local_node(mut self, local_node: LocalNodeCheck) -> Self {
-        self.local_node = Some(local_node);
-        self
     }
 
     /// Makes the client check, before it sends its token, that the service itself listens on `port`.

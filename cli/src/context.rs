@@ -165,7 +165,8 @@ impl Context {
         Ok(layers)
     }
 
-    /// A node client with the named token, or else the data directory's admin token, if any.
+    /// A node client with the named token, or else with the data directory's admin token if it is for that
+    /// directory's own node.
     ///
     /// A named token may be for pushing only or for another node, so a read that this machine's node forbids to it is
     /// repeated as a guest, never as the admin. A named endpoint needs no data directory, as when `HOME` is unset.
@@ -177,7 +178,8 @@ impl Context {
         if self.has_named_endpoint() && !self.layers()?.has_data_dir() {
             return self.client_with(self.named_token()?);
         }
-        let data = DataDir::new(self.config()?.data_dir);
+        let config = self.config()?;
+        let data = DataDir::new(&config.data_dir);
         match self.named_token()? {
             Some(token) if self.has_named_endpoint() => self.client_with(Some(token)),
             Some(token) => {
@@ -185,8 +187,22 @@ impl Context {
                 Ok(client.with_guest_fallback(self.guest_client()?))
             }
             None if self.is_guest(&data)? => self.client_with(None),
-            None => self.client_with(read_token(&data.admin_token())?),
+            None => self.admin_client(&config),
         }
+    }
+
+    /// The admin token allows everything and never expires, so any other endpoint than its node's gets no token.
+    fn admin_client(&self, config: &Config) -> Result<Client> {
+        let file = DataDir::new(&config.data_dir).admin_token();
+        let Some(endpoint) = self.named_endpoint()? else {
+            return self.client_with(read_token(&file)?);
+        };
+        let Some(node) = LocalNodeCheck::at_endpoint(config, &endpoint) else {
+            return self.client_with(None);
+        };
+        let certificates = self.extra_certificates()?;
+        let token = read_token(&file)?;
+        Ok(Client::for_local_node(node, certificates, endpoint, token)?)
     }
 
     /// Any local user can listen on a free port, so the client sends its token only after checking that the service or
@@ -229,7 +245,13 @@ impl Context {
             Some(socket) => endpoint_of_socket(socket)?,
             None => endpoint_at(local_node.address())?,
         };
-        Ok(Client::new(endpoint, token)?.only_to_local_node(local_node))
+        let certificates = ExtraCertificates::default();
+        Ok(Client::for_local_node(
+            local_node,
+            certificates,
+            endpoint,
+            token,
+        )?)
     }
 
     /// A client for read-only requests. An ordinary user without a token gets the service's socket for guests.

@@ -513,7 +513,7 @@ const SCHEMA_HINT: &str = "a database of before 2023 must have been opened by a 
 const CAP_HINT: &str =
     "raise store.size-cap, or remove pins or paths; pushes under way hold space as well";
 const TOKEN_HINT: &str = "on the node's machine, use sudo or name its data directory with --data-dir; \
-                          elsewhere pass a token with --token-file or ATTIC_NODE_TOKEN";
+                          elsewhere, or through a proxy, pass a token with --token-file or ATTIC_NODE_TOKEN";
 const REACH_HINT: &str =
     "check that a node of the cluster is up and its port (mesh.listen) is reachable from here";
 const LOCAL_NETWORK_HINT: &str = "if that machine is on, macOS may block the node: allow attic-node in \

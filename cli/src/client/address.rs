@@ -64,14 +64,24 @@ impl Endpoint {
         }
     }
 
+    pub(super) fn is_https(&self) -> bool {
+        matches!(&self.0, EndpointAddress::Http(url) if url.scheme() == "https")
+    }
+
+    /// The TCP port; `None` for a socket.
+    pub(super) fn port(&self) -> Option<u16> {
+        match &self.0 {
+            EndpointAddress::Http(url) => url.port_or_known_default(),
+            EndpointAddress::Unix(_) => None,
+        }
+    }
+
     /// The port, if the endpoint is on this machine and spoken to without TLS.
     pub(crate) fn local_port(&self) -> Option<u16> {
-        match &self.0 {
-            EndpointAddress::Http(url) if url.scheme() == "http" && self.is_loopback() => {
-                url.port_or_known_default()
-            }
-            EndpointAddress::Http(_) | EndpointAddress::Unix(_) => None,
+        if self.is_https() || !self.is_loopback() {
+            return None;
         }
+        self.port()
     }
 
     pub(crate) fn is_loopback(&self) -> bool {

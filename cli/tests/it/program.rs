@@ -218,35 +218,39 @@ fn the_token_is_not_sent_while_no_node_runs() {
     check(&subcommands, &not_running);
 }
 
-/// The token does go to the lock holder and to an explicit endpoint.
 #[test]
-fn the_token_is_sent_to_the_node_and_to_a_named_endpoint() {
+fn the_admin_token_is_sent_only_to_the_data_directorys_node() {
     let home = data_dir_with_token();
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap().to_string();
-    let received = || {
-        let mut head = vec![0; 4096];
-        let (mut stream, _) = listener.accept().unwrap();
-        let len = stream.read(&mut head).unwrap();
-        String::from_utf8_lossy(&head[..len]).to_ascii_lowercase()
-    };
-    let check = |line: String| {
-        let mut command = home.command(&line);
+    let dir = home.path().display();
+    let gets_token = |options: &str| {
+        let mut command = home.command(format!("status --data-dir {dir} {options}").trim());
         command.stdout(Stdio::null()).stderr(Stdio::null());
         let mut child = command.spawn().unwrap();
-        let head = received();
+        let (mut stream, _) = listener.accept().unwrap();
+        let mut head = vec![0; 4096];
+        let len = stream.read(&mut head).unwrap();
+        // The stream is still open, so the command has not connected again.
         child.kill().unwrap();
         child.wait().unwrap();
-        assert!(head.contains("authorization: bearer secret"), "{head}");
+        let head = String::from_utf8_lossy(&head[..len]).to_ascii_lowercase();
+        head.contains("authorization: bearer secret")
     };
-    let dir = home.path().display();
-    check(format!(
-        "status --data-dir {dir} --endpoint http://{address}"
-    ));
+    let endpoint = format!("--endpoint http://{address}");
+    let recorded = home.path().join("address");
+    fs::write(&recorded, &address).unwrap();
+    assert!(!gets_token(&endpoint), "no node runs");
+
     let lock = File::create(home.path().join("lock")).unwrap();
     lock.lock().unwrap();
-    fs::write(home.path().join("address"), &address).unwrap();
-    check(format!("status --data-dir {dir}"));
+    assert!(gets_token(""));
+    assert!(gets_token(&endpoint));
+    assert!(gets_token(&endpoint.replace("127.0.0.1", "localhost")));
+
+    let node = TcpListener::bind("127.0.0.1:0").unwrap();
+    fs::write(&recorded, node.local_addr().unwrap().to_string()).unwrap();
+    assert!(!gets_token(&endpoint), "the node listens elsewhere");
 }
 
 /// A node on an ephemeral port moves when it restarts. The client's error must name the new

@@ -21,8 +21,8 @@ fn a_request_is_repeated_only_if_that_is_safe_and_may_help() {
             let is_hit = head.number % 2 == 0 || !is_repeated;
             ProxyFault::Status(status).when(is_hit)
         });
-        let line = format!("--endpoint http://{} {command}", gateway.address());
-        let outcome = node.run(&line.split(' ').collect::<Vec<_>>());
+        let args: Vec<&str> = command.split(' ').collect();
+        let outcome = node.cli_through(&gateway).run(&args);
         assert_eq!(outcome.status.success(), is_repeated, "{status}: {outcome}");
         assert_eq!(gateway.log().len() > 1, is_repeated, "{status}: {outcome}");
     }

@@ -207,6 +207,8 @@ fn a_push_and_a_slow_download_take_chunks_from_an_older_build() {
         &endpoint,
         "--store",
     ]);
+    // With a token of its own, the client treats the node as a remote one.
+    push.env("ATTIC_NODE_TOKEN", sharing.nodes[0].token());
     program::run(push.arg(builder.physical_path("/"))).succeeds();
     let received = sharing.nodes[0].metric("attic_node_push_received_bytes_total");
     assert!(received.unwrap() < 1e6);
