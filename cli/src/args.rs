@@ -221,8 +221,9 @@ pub(crate) enum CliCommand {
     Join(JoinArgs),
     /// Leave the cluster
     ///
-    /// Stored paths are kept, and cluster caches become local caches. Caches created by another
-    /// node lose their signing key; use `key rotate` to generate a new one.
+    /// Other members first take over the paths that only this node keeps; if they do not, nothing is
+    /// changed. Stored paths are kept, and cluster caches become local caches. Caches created by
+    /// another node lose their signing key; use `key rotate` to generate a new one.
     Leave(LeaveArgs),
     /// Let members fetch from this machine's Nix store, without a push
     #[command(subcommand)]

@@ -356,6 +356,9 @@ fn refusal_hint(error: &ClientError, shell: &ShellContext) -> Option<String> {
             "hand it over with `attic-node admin add NODE`, or delete it with the membership: {}",
             shell.command("leave --delete-cluster-key")
         ),
+        Some(ErrorKind::WouldLosePaths) => {
+            "repeat this while a member with room for them is on; --force goes on without them"
+        }
         Some(ErrorKind::NoSuchPeer) => &peers_hint(shell),
         Some(ErrorKind::Unauthorized | ErrorKind::WrongToken) => TOKEN_HINT,
         Some(ErrorKind::NoSuchCache) => {

@@ -496,8 +496,8 @@ impl Client {
     }
 
     /// Returns once the data that only this node stores has been handed over, or the handover times out.
-    pub(crate) async fn leave(&self, delete_cluster_key: bool) -> Result<LeaveReply> {
-        let call = ApiRequest::post("cluster/leave", &LeaveRequest { delete_cluster_key });
+    pub(crate) async fn leave(&self, request: LeaveRequest) -> Result<LeaveReply> {
+        let call = ApiRequest::post("cluster/leave", &request);
         self.call(call.once().without_timeout()).await?.json()
     }
 

@@ -1,5 +1,7 @@
 //! `leave`: takes the node out of its cluster, and updates the caches and their keys in nix.conf.
 
+use attic_node_core::api::LeaveRequest;
+
 use crate::args::cluster::LeaveArgs;
 use crate::context::Context;
 use crate::exit::Result;
@@ -18,7 +20,12 @@ pub(super) async fn run(context: &Context, args: &LeaveArgs) -> Result<()> {
     };
     let question = format_args!("Leave cluster \"{name}\"? {loss}");
     ui.confirm(args.confirm, question)?;
-    let reply = client.leave(args.delete_cluster_key).await?;
+    let request = LeaveRequest {
+        delete_cluster_key: args.delete_cluster_key,
+        force: args.force,
+        hand_over_only: false,
+    };
+    let reply = client.leave(request).await?;
     if args.json.json {
         ui.json(&reply)?
     } else {

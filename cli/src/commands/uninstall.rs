@@ -1,15 +1,17 @@
-//! `uninstall`: undoes `install`. It restores Nix's settings, leaves the cluster, and removes the service.
+//! `uninstall`: undoes `install`. It hands the node's paths over, restores Nix's settings, leaves the cluster, and
+//! removes the service.
 //!
 //! The last node that has the cluster key stays in the cluster, unless it is purged.
 
 use std::path::Path;
 
-use attic_node_core::api::{ClusterView, ErrorKind};
+use attic_node_core::api::{ClusterView, ErrorKind, LeaveRequest};
 
 use crate::args::setup::UninstallArgs;
 use crate::client::Client;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
+use crate::format::{chain, count};
 use crate::machine::apply::{DaemonRestart, save_cluster_key};
 use crate::machine::changes::ChangeReporter;
 use crate::machine::conf::ConfScope;
@@ -32,6 +34,10 @@ pub(super) async fn run(context: &Context, args: &UninstallArgs) -> Result<()> {
     let changes = ChangeReporter::as_root(ui, args.dry_run)?;
     if !args.dry_run && !args.keep_node {
         confirm(&service, args).await?;
+        // Without a purge, an earlier run that has removed the service has left nothing to lose.
+        if !args.force && (args.purge || service::is_set_up()) {
+            hand_over(&service).await?;
+        }
     }
     let filter = push_filter();
     let options = current_options(&service, changes, scope.clone()).await?;
@@ -49,7 +55,7 @@ pub(super) async fn run(context: &Context, args: &UninstallArgs) -> Result<()> {
     if args.keep_node {
         return Ok(());
     }
-    leave_cluster(&service, changes, args.purge).await?;
+    leave_cluster(&service, changes, args).await?;
     let machine = LockedMachine::lock(changes, scope)?;
     let mut desired = machine.setup();
     desired.service = Some(if args.purge {
@@ -143,6 +149,41 @@ async fn is_last_admin(client: &Client, cluster: &ClusterView) -> bool {
     cluster.issuer && brief.is_some_and(|cluster| cluster.admins == 1)
 }
 
+/// Has other members take over the paths that only this node keeps, and fails if the cluster might lose one.
+async fn hand_over(service: &Context) -> Result<()> {
+    // The file also tells of a membership while the node is stopped.
+    if !data_dir().join("cluster/certificate").exists() {
+        return Ok(());
+    }
+    let request = LeaveRequest {
+        hand_over_only: true,
+        ..LeaveRequest::default()
+    };
+    let reply = match service.client() {
+        Ok(client) => client.leave(request).await,
+        Err(error) => return Err(not_handed_over(&chain(&error))),
+    };
+    let reply = match reply {
+        Err(error) if !error.is(ErrorKind::WouldLosePaths) => {
+            return Err(not_handed_over(&chain(&error)));
+        }
+        reply => reply?,
+    };
+    if reply.handed_off > 0 {
+        let nars = count(reply.handed_off, "NAR");
+        service
+            .ui
+            .note(format_args!("{nars} handed over to other members"));
+    }
+    Ok(())
+}
+
+fn not_handed_over(cause: &str) -> CliError {
+    CliError::Incomplete(format!(
+        "the node cannot hand its paths over to the cluster ({cause}): start or upgrade it with `sudo attic-node install`, or go on without them with --force"
+    ))
+}
+
 async fn clear_nix(service: &Context, changes: ChangeReporter<'_>, scope: ConfScope) -> Result<()> {
     let machine = LockedMachine::lock(changes, scope)?;
     let current = machine.setup();
@@ -163,7 +204,7 @@ async fn clear_nix(service: &Context, changes: ChangeReporter<'_>, scope: ConfSc
 async fn leave_cluster(
     service: &Context,
     changes: ChangeReporter<'_>,
-    is_purge: bool,
+    args: &UninstallArgs,
 ) -> Result<()> {
     let Ok(client) = service.client() else {
         return Ok(());
@@ -177,11 +218,15 @@ async fn leave_cluster(
     // Peers can falsely claim a revocation, so it counts only with the proof that the cluster key has signed.
     let revoked = cluster.revoked.as_ref();
     let is_revoked = revoked.is_some_and(|revoked| revoked.proven_at.is_some());
-    // The argument allows deleting the cluster key. Without it, the last administrator is refused.
-    let reply = match client.leave(false).await {
-        Err(error) if error.is(ErrorKind::HoldsClusterKey) && is_purge => {
+    let mut request = LeaveRequest {
+        force: args.force,
+        ..LeaveRequest::default()
+    };
+    let reply = match client.leave(request).await {
+        Err(error) if error.is(ErrorKind::HoldsClusterKey) && args.purge => {
             save_cluster_key(changes)?;
-            client.leave(true).await?
+            request.delete_cluster_key = true;
+            client.leave(request).await?
         }
         Err(error) if error.is(ErrorKind::HoldsClusterKey) && is_revoked => {
             let warning = "this node was revoked, but its data still holds the cluster's key";

@@ -22,6 +22,7 @@
 //! | 404 | `NoSuchPeer` | no member of the cluster has this id |
 //! | 409 | `InCluster` | this node is in a cluster already |
 //! | 409 | `HoldsClusterKey` | to leave might delete the last copy of the cluster key |
+//! | 409 | `WouldLosePaths` | to leave would take paths away that no connected member keeps |
 //! | 410 | `TicketExpired` | the ticket has expired |
 //! | 410 | `TicketUsedUp` | the ticket admitted as many nodes as it may |
 //! | 504 | `NobodyReached` | no member replied; the message lists the addresses tried |
@@ -214,6 +215,12 @@ pub struct RenamedCache {
 #[serde(default, deny_unknown_fields)]
 pub struct LeaveRequest {
     pub delete_cluster_key: bool,
+    /// Leave even if no member takes over some paths.
+    #[serde(skip_serializing_if = "is_default")]
+    pub force: bool,
+    /// Hand the paths over, and fail as leaving would if some remain, but stay in the cluster.
+    #[serde(skip_serializing_if = "is_default")]
+    pub hand_over_only: bool,
 }
 
 /// Result of leaving. Paths stay, and shared caches become local; caches created by another node

@@ -69,6 +69,8 @@ kinds! {
     InCluster = 409,
     /// The node would take the key of the cluster with it.
     HoldsClusterKey = 409,
+    /// The node would leave with paths that no other member has taken over.
+    WouldLosePaths = 409,
     /// The time of the ticket has run out.
     TicketExpired = 410,
     /// The ticket has admitted as many nodes as it may.

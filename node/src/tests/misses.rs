@@ -71,7 +71,9 @@ async fn a_holder_that_has_left_is_not_awaited() {
     laptop.admit(&holder, "*", &["main"]).await;
     holder.until_signer(laptop.cache_id("main")).await;
     let hash = publish_for(&holder, &laptop).await;
-    let reply = holder.post("/cluster/leave", json!({})).await;
+    let reply = holder
+        .post("/cluster/leave", json!({ "force": true }))
+        .await;
     assert_eq!(reply["only_here"], 1);
     until_alone(&laptop).await;
     let miss = miss(&laptop, hash).await;

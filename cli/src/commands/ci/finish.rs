@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use attic_node_core::api::PeerState;
+use attic_node_core::api::{LeaveRequest, PeerState};
 use tokio::time::{sleep, timeout};
 
 use super::{identity, settings};
@@ -189,7 +189,7 @@ async fn wait_for_member(ui: &Ui, client: &Client, deadline: Instant) -> Result<
 /// Leaves the cluster, and fails if paths or realisations are left behind.
 async fn leave_cluster(ui: &Ui, client: &Client) -> Result<()> {
     let name = client.cluster().await?.name;
-    let reply = client.leave(false).await?;
+    let reply = client.leave(FORCED_LEAVE).await?;
     show_left(ui, &name, &reply);
     if reply.only_here == 0 && reply.realisations_only_here > 0 {
         let message = "some realisations have reached no member: check that one of version 0.3.0 or later is up while jobs end";
@@ -221,7 +221,7 @@ pub(super) async fn undo_start(ui: &Ui, job: &CiJob) -> Result<()> {
         && let Ok(client) = job.context(ui).client()
     {
         // It may not have joined, and has nothing to hand over.
-        let _ = client.leave(false).await;
+        let _ = client.leave(FORCED_LEAVE).await;
     }
     delete_job(job).await
 }
@@ -251,6 +251,12 @@ async fn delete_job(job: &CiJob) -> Result<()> {
     Ok(())
 }
 
+/// The job's node is deleted in any case, so the members must learn that it has left.
+const FORCED_LEAVE: LeaveRequest = LeaveRequest {
+    delete_cluster_key: false,
+    force: true,
+    hand_over_only: false,
+};
 const MEMBER_WAIT_MAX: Duration = Duration::from_secs(300);
 /// How long a node without builds waits for a member to which it can announce its departure.
 const DEPARTURE_WAIT_MAX: Duration = Duration::from_secs(5);

@@ -35,6 +35,7 @@ use crate::service::cluster::Cluster;
 use crate::service::errors::try_blocking;
 use crate::service::members::reactor::react;
 use crate::service::members::{admins, first_sync, ticket_withdrawals};
+use crate::service::status::overview::is_shut_out;
 use crate::sys::clock::unix_now_millis;
 use crate::sys::log::chain;
 use crate::sys::random::random;
@@ -54,7 +55,9 @@ pub(crate) async fn init(
 }
 
 /// Has other members take over the paths of which this node has the last copy, and then leaves the cluster. An
-/// administrator first gives up its rights (`step_down`), so that joining again does not restore them.
+/// administrator gives up its rights (`step_down`), so that joining again does not restore them.
+///
+/// **Errors**: `HoldsClusterKey` and `WouldLosePaths`; the node is then a member as before.
 pub(crate) async fn leave(
     services: &Arc<Services>,
     request: LeaveRequest,
@@ -63,24 +66,24 @@ pub(crate) async fn leave(
     let cluster = services.require_cluster()?;
     // A joining node that may not write its log yet has announced no path, so it skips the handover, which would wait.
     if cluster.is_joining() && !cluster.view.is_writable() {
-        detach(services, cluster).await?;
+        if !request.hand_over_only {
+            detach(services, cluster).await?;
+        }
         return Ok(LeaveReply::default());
     }
-    if cluster.members.cluster_key().is_some() {
-        if !request.delete_cluster_key && !has_other_admin_with_key(&cluster.context).await {
-            let message = "no other administrator that holds the cluster key is connected: without \
-                           it nobody is let in or revoked any more";
-            return Err(Failure::new(ErrorKind::HoldsClusterKey, message));
-        }
-        if !is_id_shared(&cluster).await {
-            admins::step_down(&cluster).await?;
-        }
-    }
+    check_cluster_key(&cluster, request).await?;
     let parts = &cluster.parts;
     let promises = Arc::clone(&parts.promises);
     // While this lock is held, the node makes no promises, so two members that leave cannot hand paths to each other.
     let _leaving = promises.leaving.write().await;
     let handed_over = hand_over_all(&cluster.promiser, &parts.announcer, &cluster.exchange).await?;
+    let take_no_copies = match handed_over.left {
+        0 => Vec::new(),
+        _ => members_taking_no_copies(&cluster),
+    };
+    if handed_over.left > 0 && !request.force && is_relied_on(&cluster).await {
+        return Err(would_lose_paths(handed_over.left, &take_no_copies));
+    }
     // Uploaded attachments are linked to their paths and handed over too. `untaken` are those that no member accepted.
     attach_uploads(&services.jobs).await?;
     let tracker = &parts.attachments;
@@ -88,22 +91,56 @@ pub(crate) async fn leave(
     let attached = attached.await?;
     let untaken = hand_over_attachments(&cluster.copier, attached, &cluster.exchange).await?;
     let logs = untaken.iter().filter(|key| key.starts_with(LOGS)).count();
-    // Announce all the latest reads, unfiltered. Otherwise paths that only this node has used would expire.
-    let retention = &parts.retention;
-    let reads = retention.blocking(|retention| retention.announce_touches(|_, _| true));
-    log_failure(reads.await);
-    let take_no_copies = match handed_over.left {
-        0 => Vec::new(),
-        _ => members_taking_no_copies(&cluster),
-    };
-    detach(services, cluster).await?;
-    Ok(LeaveReply {
+    let reply = LeaveReply {
         take_no_copies,
         logs_only_here: logs as u64,
         realisations_only_here: (untaken.len() - logs) as u64,
         handed_off: handed_over.handed_off,
         only_here: handed_over.left,
-    })
+    };
+    if request.hand_over_only {
+        return Ok(reply);
+    }
+    // The other administrators may have left during the handover.
+    check_cluster_key(&cluster, request).await?;
+    if cluster.members.cluster_key().is_some() && !is_id_shared(&cluster).await {
+        admins::step_down(&cluster).await?;
+    }
+    // Announce all the latest reads, unfiltered. Otherwise paths that only this node has used would expire.
+    let retention = &parts.retention;
+    let reads = retention.blocking(|retention| retention.announce_touches(|_, _| true));
+    log_failure(reads.await);
+    detach(services, cluster).await?;
+    Ok(reply)
+}
+
+/// Refuses a request that might delete the last copy of the cluster key, unless it asks for that.
+async fn check_cluster_key(cluster: &Cluster, request: LeaveRequest) -> Result<(), Failure> {
+    if request.hand_over_only
+        || request.delete_cluster_key
+        || cluster.members.cluster_key().is_none()
+        || has_other_admin_with_key(&cluster.context).await
+    {
+        return Ok(());
+    }
+    let message = "no other administrator that holds the cluster key is connected: without \
+                   it nobody is let in or revoked any more";
+    Err(Failure::new(ErrorKind::HoldsClusterKey, message))
+}
+
+/// Whether other members would miss this node's paths. Those that refuse a revoked node or a clone cannot take any.
+async fn is_relied_on(cluster: &Cluster) -> bool {
+    !cluster.view.is_only_member() && !is_shut_out(cluster) && !is_id_shared(cluster).await
+}
+
+fn would_lose_paths(count: u64, take_no_copies: &[String]) -> Failure {
+    let mut message =
+        format!("the cluster would lose paths that no connected member has taken over ({count})");
+    if !take_no_copies.is_empty() {
+        message += "; these members take no paths, because their `mesh.copies` is \"own\": ";
+        message += &take_no_copies.join(", ");
+    }
+    Failure::new(ErrorKind::WouldLosePaths, message)
 }
 
 /// Names the connected members, except CI jobs, that keep only their own paths. They explain an incomplete handover.

@@ -161,7 +161,7 @@ async fn the_last_keeper_leaves_no_path_behind_unreported() {
     assert!(keeper.member.row("main", &evicted).is_none());
     let other = TestMember::with(&[("mesh.copies", "own")]).await;
     keeper.member.admit(&other, "*", &[]).await;
-    let leave = json!({ "delete_cluster_key": true });
+    let leave = json!({ "delete_cluster_key": true, "force": true });
     let reply = keeper.member.post("/cluster/leave", leave).await;
     assert_eq!(reply["only_here"], 3);
 }

@@ -384,7 +384,7 @@ impl PrivateClusterFixture {
             let refusal = push(&job, "main", &self.kept[0]).await.unwrap_err();
             assert!(refusal.to_string().contains("private cache"), "{refusal}");
         }
-        job.post("/cluster/leave", json!({})).await;
+        job.post("/cluster/leave", json!({ "force": true })).await;
         job.stop().await;
     }
 }

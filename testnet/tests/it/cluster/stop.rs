@@ -79,3 +79,39 @@ fn nodes_that_leave_together_do_not_count_on_each_other() {
         cluster[0].read_complete(path);
     }
 }
+
+#[test]
+fn a_node_with_the_last_copy_of_a_path_leaves_only_once_a_member_takes_it() {
+    let mut cluster = ProcessCluster::on_loopback(2, "").join_all();
+    cluster[0].stop();
+    let path = random_path("last-copy", 1000);
+    cluster[1].push(&[&path]).succeeds();
+    let leave = ["leave", "--no-confirm"];
+    cluster[1]
+        .run(&leave)
+        .exits_with(1)
+        .prints("the cluster would lose paths")
+        .prints("--force");
+
+    cluster[0].start_again();
+    cluster.wait_connected(&[0, 1]);
+    cluster[1].run_ok(&leave);
+    cluster[0].read_complete(&path);
+}
+
+#[test]
+fn an_administrator_that_is_refused_to_leave_keeps_its_rights() {
+    let cluster = ProcessCluster::on_loopback(2, "[mesh]\ncopies = \"own\"").join_all();
+    cluster[0].run_ok(&["admin", "add", &cluster[1].id(), "--no-confirm"]);
+    cluster[1]
+        .push(&[random_path("of-an-admin", 1000)])
+        .succeeds();
+    cluster[1]
+        .run(&["leave", "--no-confirm"])
+        .exits_with(1)
+        .prints("the cluster would lose paths");
+    cluster[1].run_ok(&["invite"]);
+    cluster[1]
+        .run_ok(&["leave", "--no-confirm", "--force"])
+        .prints("1 NAR on no other member");
+}

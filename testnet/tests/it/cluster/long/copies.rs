@@ -168,7 +168,7 @@ fn leave_counts_the_paths_that_nobody_has_capacity_for() {
         &SyntheticUpload::random(&mut seed, "large", 20 << 20),
     );
 
-    let left = cluster[1].cli().json(&["leave", "--no-confirm"]);
+    let left = cluster[1].cli().json(&["leave", "--no-confirm", "--force"]);
     assert_eq!(left["only_here"], 1);
     assert_serves(&cluster[0], &small);
 }

@@ -151,9 +151,27 @@ fn step(
 }
 
 fn push_durable(machine: &DebianContainer, name: &str) -> String {
+    push_with(machine, name, "--wait=durable")
+}
+
+fn push_with(machine: &DebianContainer, name: &str, options: &str) -> String {
     let path = printed(machine.root(&format!("echo {name} > {name}; nix-store --add {name}")));
-    machine.root_ok(&format!("attic-node push main {path} --wait=durable"));
+    machine.root_ok(&format!("attic-node push main {path} {options}"));
     path
+}
+
+/// Gives a machine whose fellow members are off the only copy of a path, and checks that `command` then changes nothing.
+#[track_caller]
+fn assert_needs_force(machine: &DebianContainer, name: &str, command: &str) {
+    push_with(machine, name, "");
+    let setup = "cat /etc/nix/nix.conf; ls /var/lib/attic-node/cluster/certificate
+        systemctl is-active attic-node";
+    let before = printed(machine.root(setup));
+    machine
+        .root(&format!("attic-node {command} --no-confirm"))
+        .fails()
+        .prints("the cluster would lose paths");
+    assert_eq!(printed(machine.root(setup)), before);
 }
 
 fn ticket_from(outcome: ProgramOutcome) -> String {
@@ -196,10 +214,14 @@ fn a_laptop_replaces_the_server_with_garage() {
 fn the_members_form_a_new_cluster_without_any_copy_of_the_key_with_garage() {
     let (office, [server, anna, ben]) = Office::set_up();
     drop(server);
+    ben.root_ok("systemctl stop attic-node");
+    assert_needs_force(&anna, "only-annas", "leave");
     office.add_bucket(&anna);
     step(&anna, LOST_ADMIN, "leave", &[]);
     step(&anna, LOST_ADMIN, "key rotate", &[]);
     let ticket = ticket_from(step(&anna, LOST_ADMIN, "invite", &[]));
+    ben.root_ok("systemctl start attic-node");
+    assert_needs_force(&ben, "only-bens", "leave");
     step(&ben, LOST_ADMIN, "leave", &[]);
     step(&ben, LOST_ADMIN, "install TICKET", &[("TICKET", &ticket)]);
     office.assert_recovered(&anna, &ben);
@@ -233,7 +255,10 @@ fn the_office_moves_to_a_new_cluster_after_the_theft_of_its_server_with_garage()
     step(&anna, STOLEN_MEMBER, "revoke", &values);
     step(&anna, STOLEN_MEMBER, "--by-member", &values).prints("nightly");
     let start_over = command(PAGE, STOLEN_ADMIN, "uninstall");
+    // Ben misses Anna's departure, so his node still counts her as a member.
+    ben.root_ok("systemctl stop attic-node");
     step(&anna, STOLEN_ADMIN, "refound", &[]).prints(&start_over);
+    ben.root_ok("systemctl start attic-node");
     office.garage.replace_key();
     office.write_access_key(&anna);
     let ticket = ticket_from(step(&anna, STOLEN_ADMIN, "invite", &[]));
@@ -241,6 +266,11 @@ fn the_office_moves_to_a_new_cluster_after_the_theft_of_its_server_with_garage()
     let options = "cat /etc/attic-node/* /etc/systemd/system/attic-node-push.service /etc/nix/attic-node-*-hook | sort
         attic-node share status | grep -o 'not shared' || :";
     let before = printed(ben.root(options));
+    assert_needs_force(&ben, "only-bens", "uninstall --purge");
+    ben.root("systemctl stop attic-node; attic-node uninstall --purge --no-confirm")
+        .fails()
+        .prints("cannot hand its paths over");
+    ben.root_ok("systemctl start attic-node");
     step(&ben, STOLEN_ADMIN, "uninstall", &[("TICKET", &ticket)]);
     assert_eq!(printed(ben.root(options)), before);
     assert!(!trusts(&ben, &stolen_key) && !is_listed(&ben, &thiefs));
@@ -340,7 +370,13 @@ fn the_server_moves_to_another_machine_and_a_clone_gets_its_own_identity_with_ga
             .stdout
             .contains("a copy of its data")
     });
+    for other in [&new, &anna, &ben] {
+        other.root_ok("systemctl stop attic-node");
+    }
     step(&clone, CLONE, "leave", &[]);
+    for other in [&new, &anna, &ben] {
+        other.root_ok("systemctl start attic-node");
+    }
     let ticket = ticket_from(new.root_ok(&install_with("invite")));
     clone.root_ok(&format!("attic-node install {ticket}"));
     office.assert_recovered(&new, &ben);

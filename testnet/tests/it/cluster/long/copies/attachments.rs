@@ -69,7 +69,7 @@ fn leave_counts_the_attachments_that_no_member_takes() {
     let build = BuildWithAttachments::new("attachments-untaken", 1000);
     build.push_path(&cluster[1]);
     build.push_attachments(&cluster[1]);
-    let left = cluster[1].cli().json(&["leave", "--no-confirm"]);
+    let left = cluster[1].cli().json(&["leave", "--no-confirm", "--force"]);
     assert_eq!(left["logs_only_here"], 1);
     assert_eq!(left["realisations_only_here"], 1);
 }

@@ -57,7 +57,7 @@ fn a_member_that_keeps_its_own_gets_copies_and_takes_none() {
     }
     wait_copies(&cluster, &[0, 1], &uploads[0].path(), 2);
     wait_for_status(&cluster[1], "with one copy");
-    let left = cluster[1].cli().json(&["leave", "--no-confirm"]);
+    let left = cluster[1].cli().json(&["leave", "--no-confirm", "--force"]);
     assert_eq!(left["only_here"], 1);
     assert!(!stores(&cluster[0], "main", &uploads[1].path()));
 }
@@ -110,7 +110,8 @@ fn leave_names_the_setting_for_which_members_refuse_its_paths() {
     let upload = SyntheticUpload::random(&mut TestRng::for_test("copies-refused"), "path", 1_000);
     cluster[1].publish("main", &upload);
     cluster[1]
-        .run_ok(&["leave", "--no-confirm"])
+        .run(&["leave", "--no-confirm"])
+        .exits_with(1)
         .prints("`mesh.copies` is \"own\"");
 }
 
