@@ -235,9 +235,12 @@ impl TestNode {
         self.cli.run_ok(args)
     }
 
-    /// A user who reaches the node only through `proxy`.
+    /// A user who has the admin token, and reaches the node only through `proxy`.
     pub fn cli_through(&self, proxy: &FaultProxy) -> CliUser {
-        self.user_with(&[("ATTIC_NODE_ENDPOINT", &proxy.endpoint())])
+        self.user_with(&[
+            ("ATTIC_NODE_ENDPOINT", &proxy.endpoint()),
+            ("ATTIC_NODE_TOKEN", &self.token()),
+        ])
     }
 
     /// A token for somebody, with these options of `token create`.

@@ -184,6 +184,9 @@ pub(crate) struct LeaveArgs {
     /// longer be admitted or revoked
     #[arg(long)]
     pub(crate) delete_cluster_key: bool,
+    /// Leave even if the cluster loses paths that no other member takes over
+    #[arg(long)]
+    pub(crate) force: bool,
     #[command(flatten)]
     pub(crate) confirm: ConfirmArgs,
     #[command(flatten)]

@@ -88,6 +88,9 @@ pub(crate) struct UninstallArgs {
     /// Only take the lines out of nix.conf
     #[arg(long, conflicts_with = "purge")]
     pub(crate) keep_node: bool,
+    /// Go on even if the cluster loses paths that no other member takes over
+    #[arg(long, conflicts_with = "keep_node")]
+    pub(crate) force: bool,
     /// Print the steps and change nothing
     #[arg(long)]
     pub(crate) dry_run: bool,

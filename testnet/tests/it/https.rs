@@ -108,6 +108,9 @@ impl HttpsFixture {
 
     fn cli(&self, url: &str, authority: &str, args: &[&str]) -> ProgramOutcome {
         let mut command = self.node.cli().command(args);
+        if self.proxy.is_some() {
+            command.env("ATTIC_NODE_TOKEN", self.node.token());
+        }
         command.args(["--endpoint", url, "--ca-file"]);
         program::run(command.arg(self.dir.path().join(authority)))
     }
