@@ -125,7 +125,7 @@ pub(crate) async fn try_cache_alone(client: &Client, cache: &CacheView) -> TestF
     let Err(problem) = nix::substitute(cache, &path, &["--option", "substituters", url]) else {
         return TestFetchOutcome::Fetched;
     };
-    if !cache.public && netrc_file::is_merge_pending(&settings) {
+    if !cache.is_open() && netrc_file::is_merge_pending(&settings) {
         return TestFetchOutcome::Undecided(format!(
             "Determinate Nix takes the token when its daemon starts; restart that, and run `attic-node doctor {name}`"
         ));
@@ -155,7 +155,7 @@ pub(crate) fn check_netrc_readable(settings: &NixSettings, cache: &CacheView) ->
     let is_closed =
         File::open(netrc).is_err_and(|error| error.kind() == ErrorKind::PermissionDenied);
     let is_for_users = sudo_user().is_some() && Path::new(netrc).starts_with(system_conf_dir());
-    if cache.public || !(is_closed || is_for_users) {
+    if cache.is_open() || !(is_closed || is_for_users) {
         return None;
     }
     Some(Notice.of(
@@ -380,20 +380,18 @@ fn restart_advice(shell: &ShellContext) -> String {
     }
 }
 
-pub(crate) fn describe(problem: &Problem) -> [String; 2] {
+pub(crate) fn describe(problem: &Problem) -> Vec<String> {
     let title = &problem.title;
     let detail = &problem.detail;
-    let hint = &problem.remedy;
     let mark = match problem.severity {
         Error => "❌",
         Warning => "⚠️",
         Notice => "ℹ️",
     };
     let colon = if detail.is_empty() { "" } else { ": " };
-    [
-        format!("{mark} {title}{colon}{detail}"),
-        format!("   {hint}"),
-    ]
+    let mut lines = vec![format!("{mark} {title}{colon}{detail}")];
+    lines.extend(problem.remedy.split('\n').map(|hint| format!("   {hint}")));
+    lines
 }
 
 /// Warns if the node's clock, in Unix seconds, differs from this machine's by two minutes or more.

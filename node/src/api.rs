@@ -44,9 +44,10 @@
 
 use serde::{Deserialize, Serialize};
 
+pub(crate) use self::caches::FIRST_CACHE;
 pub use self::caches::{
     CacheCreateRequest, CachePatch, CacheView, KeyImport, KeyRetire, KeyRotate, RetentionPeriod,
-    RetiringKey,
+    RetiringKey, is_first_cache,
 };
 pub use self::cluster::{
     ClusterCache, ClusterId, ClusterInitReply, ClusterInitRequest, ClusterStatus, ClusterView,

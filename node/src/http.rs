@@ -17,7 +17,7 @@ use axum::Router;
 use axum::extract::{Path, State};
 use futures::future::{BoxFuture, Either};
 use hyper::body::Incoming;
-use hyper::header::{CACHE_CONTROL, CONNECTION, HOST, HeaderValue, TRANSFER_ENCODING};
+use hyper::header::{CACHE_CONTROL, CONNECTION, HOST, HeaderValue, TRANSFER_ENCODING, VIA};
 use hyper::http::request::Parts;
 use hyper::service::Service;
 use hyper::{Method, Request, Response, Version};
@@ -30,7 +30,7 @@ use crate::api::ErrorKind;
 use crate::api::failure::Failure;
 use crate::caches::RESERVED;
 use crate::http::body::Body;
-use crate::http::client::ConnectedClient;
+use crate::http::client::{ConnectedClient, FORWARDED_PROTO};
 use crate::http::connection::ConnectionActivity;
 use crate::http::error::not_found;
 use crate::http::nar::NarTarget;
@@ -82,6 +82,8 @@ pub(crate) struct HttpEndpoint {
     /// The routes for everything that is not an object of a cache.
     pub(crate) routes: Router,
     socket: SocketKind,
+    /// The listener's TCP port, once it serves.
+    port: Option<u16>,
     pub(crate) tls: Option<TlsAcceptor>,
 }
 
@@ -108,6 +110,7 @@ impl HttpEndpoint {
             server: Arc::clone(server),
             routes: routes.with_state(Arc::clone(server)),
             socket,
+            port: None,
             tls,
         }
     }
@@ -118,6 +121,24 @@ pub(crate) struct ConnectionService {
     endpoint: HttpEndpoint,
     activity: Arc<ConnectionActivity>,
     client: Arc<ConnectedClient>,
+}
+
+impl ConnectionService {
+    /// Records in the headers how a request has arrived, whether a proxy has said so or not. Handlers read it there.
+    fn mark_route(&self, request: &mut Request<Incoming>) {
+        let endpoint = &self.endpoint;
+        if self
+            .client
+            .is_proxy(&*request, endpoint.port, &endpoint.server.hosts)
+        {
+            let proxy = HeaderValue::from_static("1.1 proxy");
+            request.headers_mut().insert(VIA, proxy);
+        }
+        if endpoint.tls.is_some() {
+            let https = HeaderValue::from_static("https");
+            request.headers_mut().insert(FORWARDED_PROTO, https);
+        }
+    }
 }
 
 type ServiceResult = Result<Response<Body>, Infallible>;
@@ -131,6 +152,7 @@ impl Service<Request<Incoming>> for ConnectionService {
     fn call(&self, mut request: Request<Incoming>) -> Self::Future {
         let endpoint = &self.endpoint;
         let busy = self.activity.begin_request();
+        self.mark_route(&mut request);
         if let Some(response) = narinfo::from_memory(&endpoint.server, &request, endpoint.socket) {
             return Either::Left(ready(Ok(response.map(|body| body.with_guard(busy)))));
         }
@@ -208,11 +230,6 @@ async fn dispatch(
     if let Some(page) = page::try_serve(&endpoint.server, &request) {
         return (Route::Probe, page);
     }
-    if endpoint.tls.is_some() {
-        // Handlers read the scheme from this header, whether a proxy or this node terminated TLS.
-        let https = HeaderValue::from_static("https");
-        request.headers_mut().insert("x-forwarded-proto", https);
-    }
     if endpoint.socket == SocketKind::Guest {
         request.extensions_mut().insert(request::GuestMarker);
     }
@@ -270,10 +287,15 @@ async fn read(server: &Arc<HttpServer>, target: &str, head: &Parts) -> (Route, R
         return (Route::Other, not_found());
     };
     let found = server.local.caches.find(cache);
-    // Public caches need no authentication. A missing cache is treated like a private one.
-    let is_public = found.as_ref().is_some_and(|cache| cache.settings.public);
-    let may_read = is_public || server.rights(&head.headers, cache).pull;
-    if !may_read {
+    // A missing cache is treated like a private one.
+    let public = found.as_ref().filter(|cache| cache.settings.public);
+    let guarded = public.filter(|cache| server.is_guarded(cache, &head.headers));
+    let is_guarded = guarded.is_some();
+    let is_open = public.is_some() && !is_guarded;
+    if !is_open && !server.rights(&head.headers, cache).pull {
+        if let Some(cache) = guarded {
+            server.services.count_refused_read(&cache.name);
+        }
         return (Route::Other, not_found());
     }
     let (Some(cache), Some(object)) = (found, object) else {
@@ -286,7 +308,7 @@ async fn read(server: &Arc<HttpServer>, target: &str, head: &Parts) -> (Route, R
         CacheObject::Listing(_) => Route::Listing,
         CacheObject::Blob(_) | CacheObject::Pin(_) => Route::Blob,
     };
-    let response = match object {
+    let mut response = match object {
         CacheObject::CacheInfo => object::cache_info(&cache, head),
         CacheObject::NarInfo(hash) => narinfo::get(server, cache, hash, head).await,
         CacheObject::Nar { file, path } => {
@@ -297,5 +319,8 @@ async fn read(server: &Arc<HttpServer>, target: &str, head: &Parts) -> (Route, R
         CacheObject::Blob(key) => object::blob(server, cache, key, head).await,
         CacheObject::Pin(name) => object::pin(server, cache, name, head).await,
     };
+    if is_guarded {
+        headers::mark_private(response.headers_mut());
+    }
     (route, response)
 }

@@ -13,7 +13,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use thiserror::Error;
 use tokio::sync::{oneshot, watch};
 
-use crate::api::CachePatch;
+use crate::api::{CachePatch, FIRST_CACHE};
 use crate::auth::key_files::KeyFileReader;
 use crate::auth::token::TokenKeys;
 use crate::auth::token_store::{TokenStore, TokenStoreError};
@@ -444,7 +444,6 @@ pub enum StopError {
     Store(#[from] StoreError),
 }
 
-const FIRST_CACHE: &str = "main";
 const GUESTS_MAX: usize = 32;
 /// The file descriptors that are reserved for the store's data files, its index and other files.
 const RESERVED_DESCRIPTORS: usize = 512;

@@ -3,7 +3,7 @@
 //! This is the only layer that combines caches, tokens, the cluster, background jobs and sources.
 
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -94,6 +94,8 @@ pub(crate) struct Services {
     join_waits: Mutex<CancellationToken>,
     /// Why parts of the configuration are not applied yet.
     unapplied: Mutex<Vec<String>>,
+    /// For each public cache, the reads over https or through a proxy that were refused for lack of a token.
+    refused_reads: Mutex<BTreeMap<CacheName, u64>>,
     pub(crate) started_at: u64,
     /// The addresses on which the node listens, set once they are bound.
     pub(crate) addresses: OnceLock<Vec<String>>,
@@ -148,6 +150,7 @@ impl Services {
             membership: Arc::default(),
             join_waits: Mutex::default(),
             unapplied: Mutex::default(),
+            refused_reads: Mutex::default(),
             started_at: unix_now(),
             addresses: OnceLock::new(),
             running: AtomicBool::new(false),

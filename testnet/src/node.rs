@@ -443,3 +443,6 @@ impl Drop for TestNode {
         }
     }
 }
+
+/// Lets clients read `main` without a token, also over https and through a proxy.
+pub const PUBLIC_MAIN: &str = "[[cache]]\nname = \"main\"\npublic = true\n";

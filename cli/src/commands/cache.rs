@@ -1,6 +1,8 @@
 //! `cache create | list | info | configure | destroy`: manages a node's caches through its API.
 
-use attic_node_core::api::{CacheCreateRequest, CachePatch, CacheView, RetentionPeriod};
+use attic_node_core::api::{
+    CacheCreateRequest, CachePatch, CacheView, RetentionPeriod, is_first_cache,
+};
 use attic_node_core::config::keys::NIXOS_KEY;
 use attic_store::cache_name::CacheName;
 
@@ -247,10 +249,12 @@ fn visibility(view: &CacheView) -> &'static str {
 
 /// Says who can read the cache, since attic's word "public" suggests the whole internet.
 fn readers_text(view: &CacheView) -> &'static str {
-    if view.public {
-        "whoever can reach a node that has it, without a token"
-    } else {
+    if !view.is_open() {
         "only those with a token for it"
+    } else if is_first_cache(view.founded_as.as_ref().unwrap_or(&view.name)) {
+        "whoever can reach a node that has it, without a token; over https or through a proxy only if [[cache]] says public = true"
+    } else {
+        "whoever can reach a node that has it, without a token"
     }
 }
 

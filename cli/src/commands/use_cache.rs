@@ -1,11 +1,11 @@
 //! `use`: makes the local Nix substitute from a cache, and checks that it does.
 //!
 //! It edits the user's nix.conf, or with `--system` the system's. A generated nix.conf, as on NixOS, cannot be edited.
-//! A private cache also needs a token in Nix's netrc file, which can be stored even then.
+//! A cache that needs a token also gets one in Nix's netrc file, which can be stored even then.
 
 use std::path::{Path, PathBuf};
 
-use attic_node_core::api::{CacheView, advice};
+use attic_node_core::api::{CacheView, advice, is_first_cache};
 use attic_node_core::config::nix_conf::system_conf_dir;
 use attic_store::cache_name::CacheName;
 use rustix::process::geteuid;
@@ -41,13 +41,15 @@ pub(super) async fn run(context: &Context, args: &UseArgs) -> Result<()> {
     })?;
     fail_with(substituter.key_error())?;
     if args.print || args.nixos {
+        let mut may_need_token = !cache.is_open();
         if let Some(public_url) = client.about().await.ok().and_then(|about| about.public_url) {
             substituter.url = format!("{public_url}{}", args.cache);
+            may_need_token |= is_first_cache(&cache.name);
         } else if client.endpoint().is_loopback() {
             ui.note(advice::LOOPBACK_ADDRESS);
         }
-        if !cache.public {
-            explain_token_needed(ui, &cache.name, &substituter.url);
+        if may_need_token {
+            explain_token_needed(ui, &cache, &substituter.url);
         }
         return ui.text(&if args.print {
             substituter.nix_conf_lines()
@@ -163,12 +165,18 @@ fn warn_of_cached_misses(ui: &Ui, cache: &CacheName, has_forgotten: bool) {
     }
 }
 
-/// Explains that a private cache also needs a token, which the printed lines do not contain.
-fn explain_token_needed(ui: &Ui, cache: &CacheName, url: &str) {
+/// Explains that Nix also needs a token, which the printed lines do not contain.
+fn explain_token_needed(ui: &Ui, cache: &CacheView, url: &str) {
     let host = host_of(url).unwrap_or_default();
+    let name = &cache.name;
+    let reason = if cache.public {
+        format!("Over https or through a proxy, unless [[cache]] says that \"{name}\" is public,")
+    } else {
+        format!("\"{name}\" is private, so")
+    };
     ui.note(format_args!(
-        "\"{cache}\" is private, so Nix also needs a token in its netrc-file. Once these lines are in force, this writes one: {}",
-        system_use_command(ui, cache)
+        "{reason} Nix also needs a token in its netrc-file. Once these lines are in force, this writes one: {}",
+        system_use_command(ui, name)
     ));
     ui.note(format_args!(
         "Or set netrc-file to a secret file of your own, with the line: machine {host} password TOKEN"
@@ -202,7 +210,7 @@ impl NixConfTarget {
     }
 }
 
-/// Adds the lines and the token to the machine's setup. Changes nothing if a private cache gets no token for Nix.
+/// Adds the lines and the token to the machine's setup. Changes nothing if Nix needs a token and gets none.
 /// `as_root` is the sudo command for hints.
 async fn add_cache(
     changes: ChangeReporter<'_>,
@@ -216,7 +224,7 @@ async fn add_cache(
         // Only root can store a token for a generated nix.conf. The caller prints what to add to the configuration.
         NixConfTarget::AddTo(ConfScope::Generated) if !geteuid().is_root() => return Ok(()),
         NixConfTarget::AddTo(scope) => scope.clone(),
-        NixConfTarget::AlreadyIn(_) if cache.public => return Ok(()),
+        NixConfTarget::AlreadyIn(_) if cache.is_open() => return Ok(()),
         // Only the token is missing, and this scope edits no nix.conf.
         NixConfTarget::AlreadyIn(_) => ConfScope::Generated,
     };
@@ -234,12 +242,12 @@ async fn add_cache(
     if let ConfScope::User(path) = &scope {
         let urls = desired.urls(&cache.name);
         mention_other_nodes(changes.ui, &cache.name, &urls, substituter);
-        if cache.public {
+        if cache.is_open() {
             return machine.apply(&desired, DaemonRestart::Never);
         }
         own_conf = Some(path.as_path());
     }
-    if !cache.public {
+    if !cache.is_open() {
         let name = &cache.name;
         token::store(changes, client, &mut desired, name, own_conf, as_root).await?;
     }

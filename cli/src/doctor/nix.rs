@@ -210,7 +210,7 @@ pub(super) fn substitute(cache: &CacheView, path: &str, options: &[&str]) -> Res
             .to_owned()
     } else if detail.contains("HTTP error 5") || detail.contains("does not exist in binary cache") {
         "The node, or a proxy in front of it, does not deliver: see their messages.".to_owned()
-    } else if cache.public || detail.contains("signature") || service::is_from_module() {
+    } else if cache.is_open() || detail.contains("signature") || service::is_from_module() {
         setup_hint(cache)
     } else if let Some(netrc) = assignments(&["netrc-file"]).pop()
         && !Path::new(&netrc.location).starts_with(system_conf_dir())

@@ -106,7 +106,7 @@ impl NixDryRunCheck<'_> {
     async fn check_private_fetches(&self) -> Option<Problem> {
         let mut tried = BTreeSet::new();
         for (cache, _) in &self.needed_paths.served {
-            if !cache.public
+            if !cache.is_open()
                 && tried.insert(&cache.name)
                 && let Err(problem) = prove(self.shell, self.client, cache).await
             {

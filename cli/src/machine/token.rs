@@ -71,7 +71,7 @@ pub(crate) async fn store(
         let mut caches = BTreeSet::from([cache.clone()]);
         for view in about.caches.iter().map(|cache| &cache.view) {
             let mut urls = used.0.iter();
-            if urls.any(|url| client.endpoint().is_url_of(&view.name, url)) && !view.public {
+            if urls.any(|url| client.endpoint().is_url_of(&view.name, url)) && !view.is_open() {
                 caches.insert(view.name.clone());
             }
         }
@@ -201,7 +201,7 @@ async fn withdraw_from(
         && client.endpoint().is_url_of(&cache, url)
         && let Ok(about) = client.about().await
     {
-        for public in about.caches.iter().filter(|cache| cache.view.public) {
+        for public in about.caches.iter().filter(|cache| cache.view.is_open()) {
             still_needed.remove(&public.view.name);
         }
         admin = about.admin.then_some(client);

@@ -5,15 +5,19 @@ use std::fmt::{Debug, Formatter, Result as FmtResult};
 use attic_store::CacheName;
 use serde::{Deserialize, Serialize};
 
-use crate::api::defaults::yes;
+use crate::api::defaults::{is_default, yes};
 
 /// One cache and its settings. It never contains a secret.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CacheView {
     /// The cache's name: the first segment of its URLs.
     pub name: CacheName,
-    /// Whether reading needs no token.
+    /// Whether reading needs no token, unless [`CacheView::needs_token`] is set.
     pub public: bool,
+    /// Whether this public cache needs a token, because the request came over https or through a proxy. Only in the
+    /// responses to `GET caches/{name}` and `GET about`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub needs_token: bool,
     /// The priority in `nix-cache-info`; Nix queries lower values first.
     pub priority: i32,
     pub store_dir: String,
@@ -63,6 +67,22 @@ pub struct CacheView {
     /// Limit on the cache's NAR bytes, before deduplication; absent if unlimited. Set per node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub quota: Option<u64>,
+}
+
+impl CacheView {
+    /// Whether Nix can read the cache without a token, at the address from which this view came.
+    pub fn is_open(&self) -> bool {
+        self.public && !self.needs_token
+    }
+}
+
+/// The cache with which every node starts.
+pub(crate) const FIRST_CACHE: &str = "main";
+
+/// Whether this is the cache with which a node has started, also if joining a cluster has renamed it.
+pub fn is_first_cache(name: &CacheName) -> bool {
+    let suffix = name.as_str().strip_prefix(FIRST_CACHE);
+    suffix.is_some_and(|suffix| suffix.is_empty() || suffix.starts_with("-local"))
 }
 
 /// How long an unused path is retained.

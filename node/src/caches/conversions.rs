@@ -106,6 +106,7 @@ impl Cache {
         CacheView {
             name: self.name.clone(),
             public: settings.public,
+            needs_token: false,
             priority: settings.priority,
             store_dir: settings.store_dir.to_string(),
             public_key: self

@@ -352,7 +352,8 @@ sections! {
         /// A cache to create and configure at each start, after joining with mesh.ticket-file. Unset
         /// keys change nothing, and removing the table does not destroy the cache.
         name: CacheName = Unset("team") => required(value::cache_name, "the name of a cache");
-        /// Whether it can be read without a token. A new cache is public.
+        /// Whether it can be read without a token. A new cache is private. Over https or through a proxy,
+        /// main needs a token unless this is true.
         public: Option<bool> = Unset("false") => optional(value::switch);
         /// Whether the cluster has it. A new cache is shared if this node may write that name.
         shared: Option<bool> = Unset("true") => optional(value::switch);

@@ -12,7 +12,7 @@ use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post, put};
 use axum::{Extension, Json, Router};
-use hyper::{Method, StatusCode};
+use hyper::{HeaderMap, Method, StatusCode};
 use serde::Deserialize;
 
 use crate::api::ErrorKind;
@@ -88,9 +88,10 @@ async fn authorize(server: AppState, mut request: Request, next: Next) -> Respon
     let caller = authenticate(&server, request.headers());
     let method = request.method();
     let path = request.uri().path();
+    let headers = request.headers();
     let is_guest = request.extensions().get::<GuestMarker>().is_some();
-    if !(is_guest && is_open_to_guests(&server, method, path))
-        && let Err(failure) = check_caller(&server, &caller, method, path)
+    if !(is_guest && is_open_to_guests(&server, method, path, headers))
+        && let Err(failure) = check_caller(&server, &caller, method, path, headers)
     {
         return failure.into_response();
     }
@@ -99,7 +100,12 @@ async fn authorize(server: AppState, mut request: Request, next: Next) -> Respon
 }
 
 /// Whether a guest may send this request. The handlers omit what is private.
-fn is_open_to_guests(server: &HttpServer, method: &Method, path: &str) -> bool {
+fn is_open_to_guests(
+    server: &HttpServer,
+    method: &Method,
+    path: &str,
+    headers: &HeaderMap,
+) -> bool {
     if method != Method::GET {
         // With these routes, a guest keeps its builds from being shared, or reserves them for its own push.
         return matches!(
@@ -110,7 +116,7 @@ fn is_open_to_guests(server: &HttpServer, method: &Method, path: &str) -> bool {
     let below = path.strip_prefix("/caches/");
     match below.and_then(|below| below.split_once('/')) {
         Some((name, route)) => {
-            server.is_public(name)
+            server.is_open(name, headers)
                 && (matches!(route, "paths" | "lifetimes") || is_diagnostic_route(route))
         }
         None => matches!(path, "/status" | "/nix-store"),
@@ -130,6 +136,7 @@ fn check_caller(
     caller: &Caller,
     method: &Method,
     path: &str,
+    headers: &HeaderMap,
 ) -> Result<(), Failure> {
     let services = &server.services;
     let has_token =
@@ -139,7 +146,7 @@ fn check_caller(
         "/about" | "/advice" | "/pushes" => Some(true),
         // The handlers of these routes check the token's rights themselves.
         "/caches" | "/tokens/pull-only" => Some(has_token()),
-        _ => has_right(server, caller, method, path),
+        _ => has_right(server, caller, method, path, headers),
     };
     // All else is for the admin. A valid token is told so if no right could allow the request (`None`).
     match is_allowed {
@@ -150,13 +157,19 @@ fn check_caller(
 }
 
 /// Whether a caller's rights on the cache allow this request; `None` if no right would.
-fn has_right(server: &HttpServer, caller: &Caller, method: &Method, path: &str) -> Option<bool> {
+fn has_right(
+    server: &HttpServer,
+    caller: &Caller,
+    method: &Method,
+    path: &str,
+    headers: &HeaderMap,
+) -> Option<bool> {
     let below = path.strip_prefix("/caches/")?;
     let (name, route) = below.split_once('/').unwrap_or((below, ""));
     let rights = server.services.rights(caller, name);
     Some(match (method.as_str(), route) {
         // Anyone who may read a cache may see its settings, and request a sample path to test substitution.
-        ("GET", "") | ("POST", "sample") => rights.pull || server.is_public(name),
+        ("GET", "") | ("POST", "sample") => rights.pull || server.is_open(name, headers),
         ("GET", "paths" | "lifetimes" | "search") => rights.pull,
         ("GET", _) if is_diagnostic_route(route) => rights.pull,
         ("POST", "remove") => rights.delete,
@@ -249,8 +262,12 @@ async fn create(
     Ok((StatusCode::CREATED, Json(view.await?)))
 }
 
-async fn show(server: AppState, name: Path<String>) -> ApiResult<CacheView> {
-    Ok(Json(server.cache(&name)?.view()))
+async fn show(server: AppState, name: Path<String>, headers: HeaderMap) -> ApiResult<CacheView> {
+    let cache = server.cache(&name)?;
+    Ok(Json(CacheView {
+        needs_token: server.is_guarded(&cache, &headers),
+        ..cache.view()
+    }))
 }
 
 async fn patch(

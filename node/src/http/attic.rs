@@ -378,7 +378,7 @@ fn config(
     name: &str,
     headers: &HeaderMap,
 ) -> Result<CacheConfigReply, AtticFailure> {
-    if !server.is_public(name) {
+    if !server.is_open(name, headers) {
         let caller = authenticate(server, headers);
         check(server, &caller, name, |rights| rights.pull)?;
     }

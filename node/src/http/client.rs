@@ -1,17 +1,17 @@
-//! Identifies the client of a connection: its address, whether it is Nix, and whether it runs on this machine.
+//! Identifies the client of a connection: its address, whether it is Nix, and whether it is behind a proxy.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use hyper::Version;
-use hyper::header::{FORWARDED, HOST, HeaderMap, USER_AGENT, VIA};
+use hyper::header::{HOST, HeaderMap, HeaderName, USER_AGENT, VIA};
 use hyper::http::request::Parts;
+use hyper::{Request, Version};
 use parking_lot::Mutex;
 
 use crate::caches::Cache;
 use crate::fetch::ahead::{PrefetchSession, Prefetcher, SessionKey};
 use crate::fetch::resolve::ClientLocation;
-use crate::http::host::is_loopback;
+use crate::http::host::{AllowedHosts, is_loopback, port_of};
 
 /// The client of one connection. Its requests carry it as an extension.
 pub(super) struct ConnectedClient {
@@ -23,16 +23,27 @@ pub(super) struct ConnectedClient {
 pub(crate) trait HasClientIp {
     /// `None` for a unix socket.
     fn ip(&self) -> Option<IpAddr>;
+
+    /// `None` for a unix socket.
+    fn port(&self) -> Option<u16>;
 }
 
 impl HasClientIp for SocketAddr {
     fn ip(&self) -> Option<IpAddr> {
         Some(SocketAddr::ip(self).to_canonical())
     }
+
+    fn port(&self) -> Option<u16> {
+        Some(SocketAddr::port(self))
+    }
 }
 
 impl HasClientIp for tokio::net::unix::SocketAddr {
     fn ip(&self) -> Option<IpAddr> {
+        None
+    }
+
+    fn port(&self) -> Option<u16> {
         None
     }
 }
@@ -44,6 +55,48 @@ impl ConnectedClient {
             sessions: Mutex::default(),
         }
     }
+
+    /// Whether a proxy has passed `request` on to the listener at `own_port`, which is `None` for a unix socket.
+    ///
+    /// nginx adds no header of its own. It is recognised by HTTP/1.0, or by a `Host` that names another port.
+    pub(super) fn is_proxy<B>(
+        &self,
+        request: &Request<B>,
+        own_port: Option<u16>,
+        names: &AllowedHosts,
+    ) -> bool {
+        if request.headers().keys().any(is_proxy_header) {
+            return true;
+        }
+        let Some(host) = request.headers().get(HOST) else {
+            return false;
+        };
+        if request.version() < Version::HTTP_11 {
+            return true;
+        }
+        let port = port_of(host.as_bytes());
+        if own_port == Some(port.unwrap_or(80)) {
+            return false;
+        }
+        // A container's mapped port is another port too. But a node behind a proxy has been told its public name.
+        let has_names = !names.0.is_empty();
+        if is_loopback(host.as_bytes()) {
+            // Anybody can send `localhost` through nginx, which drops the port. An ssh tunnel keeps it.
+            has_names && port.is_none() && own_port.is_some()
+        } else {
+            has_names || self.ip.is_some_and(|ip| ip.is_loopback())
+        }
+    }
+}
+
+fn is_proxy_header(name: &HeaderName) -> bool {
+    let name = name.as_str();
+    name.starts_with("x-forwarded-") || matches!(name, "x-real-ip" | "forwarded" | "via")
+}
+
+/// Whether a request came over https or through a proxy, and so perhaps from the internet.
+pub(super) fn is_exposed(headers: &HeaderMap) -> bool {
+    headers.contains_key(VIA) || headers.contains_key(FORWARDED_PROTO)
 }
 
 /// A request whose `User-Agent` is Nix or Lix.
@@ -111,19 +164,11 @@ pub(super) fn client_location(head: &Parts) -> ClientLocation {
     }
 }
 
-/// Whether the client is local and not a proxy. A proxy is recognised by its headers, or by HTTP/1.0 as nginx uses.
+/// Whether the client is local and not a proxy.
 fn is_from_loopback(head: &Parts) -> bool {
-    let proxy_headers = [
-        "x-forwarded-for",
-        "x-real-ip",
-        FORWARDED.as_str(),
-        VIA.as_str(),
-    ];
-    let is_sent = |name: &&str| head.headers.contains_key(*name);
-    let is_proxied = proxy_headers.iter().any(is_sent) || head.version < Version::HTTP_11;
     let client = head.extensions.get::<Arc<ConnectedClient>>();
     let ip = client.and_then(|client| client.ip);
-    !is_proxied && ip.is_none_or(|ip| ip.is_loopback())
+    !head.headers.contains_key(VIA) && ip.is_none_or(|ip| ip.is_loopback())
 }
 
 /// Whether the client supports zstd, going by its `User-Agent`. Nix does since 2.4.
@@ -140,40 +185,59 @@ fn user_agent(headers: &HeaderMap) -> Option<&str> {
     headers.get(USER_AGENT)?.to_str().ok()
 }
 
+pub(super) const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 /// The maximum sessions of one connection. Nix uses the same connection for all caches of a node.
 const SESSIONS_MAX: usize = 16;
 const USER_AGENT_LEN_MAX: usize = 128;
 
 #[cfg(test)]
 mod tests {
-    use hyper::Request;
-
     use super::*;
 
     #[test]
     fn only_nix_on_loopback_without_a_proxy_is_local() {
-        let is_local = |address: &str, agent: &str, header: &str, version| {
+        let is_local = |address: &str, agent: &str, header: &str| {
             let client = Arc::new(ConnectedClient::new(
                 &address.parse::<SocketAddr>().unwrap(),
             ));
-            let request = Request::get("/").version(version).extension(client);
+            let request = Request::get("/").extension(client);
             let request = request.header(USER_AGENT, agent).header(header, "x");
             let (head, ()) = request.body(()).unwrap().into_parts();
             NixRequest::from_head(&head).is_some_and(|nix| nix.is_local())
         };
         let nix = "curl/8.4.0 Nix/2.18.1";
-        let http = Version::HTTP_11;
-        assert!(is_local("127.0.0.1:1", nix, "accept", http));
+        assert!(is_local("127.0.0.1:1", nix, "accept"));
         assert!(is_local(
             "[::ffff:127.0.0.1]:1",
             "curl/8 Lix/2.91.0",
-            "accept",
-            http
+            "accept"
         ));
-        assert!(!is_local("10.0.0.1:1", nix, "accept", http));
-        assert!(!is_local("127.0.0.1:1", "curl/8.4.0", "accept", http));
-        assert!(!is_local("127.0.0.1:1", nix, "x-forwarded-for", http));
-        assert!(!is_local("127.0.0.1:1", nix, "accept", Version::HTTP_10));
+        assert!(!is_local("10.0.0.1:1", nix, "accept"));
+        assert!(!is_local("127.0.0.1:1", "curl/8.4.0", "accept"));
+        assert!(!is_local("127.0.0.1:1", nix, "via"));
+    }
+
+    #[test]
+    fn a_proxy_without_headers_is_recognised_by_the_host_that_it_passes_on() {
+        let unnamed = AllowedHosts(Vec::new());
+        let named = AllowedHosts(vec!["cache.example".to_owned()]);
+        for (address, host, names, expected) in [
+            ("127.0.0.1:1", "127.0.0.1:7745", &named, false),
+            ("127.0.0.1:1", "localhost:8080", &named, false),
+            ("127.0.0.1:1", "10.0.2.2:7745", &named, false),
+            ("10.0.0.2:1", "cache.example:7745", &named, false),
+            ("10.0.0.2:1", "10.0.0.1:8080", &unnamed, false),
+            ("127.0.0.1:1", "cache.example", &named, true),
+            ("127.0.0.1:1", "localhost", &named, true),
+            ("127.0.0.1:1", "192.0.2.1", &unnamed, true),
+            ("10.0.0.2:1", "cache.example", &named, true),
+            ("10.0.0.2:1", "cache.example:8443", &named, true),
+        ] {
+            let client = ConnectedClient::new(&address.parse::<SocketAddr>().unwrap());
+            let request = Request::get("/").header(HOST, host).body(()).unwrap();
+            let is_proxy = client.is_proxy(&request, Some(7745), names);
+            assert_eq!(is_proxy, expected, "{address} asks for {host}");
+        }
     }
 
     #[test]

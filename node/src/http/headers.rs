@@ -33,6 +33,12 @@ pub(crate) fn object_response(
     response
 }
 
+/// Takes back the marks of a public object, so that a caching proxy does not serve it to clients without a token.
+pub(super) fn mark_private(headers: &mut HeaderMap) {
+    headers.remove(VISIBILITY);
+    headers.insert(CACHE_CONTROL, PRIVATE_NO_CACHE);
+}
+
 /// A strong entity tag.
 pub(crate) fn etag(digits: &str) -> HeaderValue {
     HeaderValue::try_from(format!("\"{digits}\"")).expect("digits make a header value")

@@ -32,6 +32,12 @@ pub(super) fn is_loopback(authority: &[u8]) -> bool {
     }
 }
 
+/// The port in the value of a `Host` header, if it has one.
+pub(super) fn port_of(authority: &[u8]) -> Option<u16> {
+    let authority = str::from_utf8(authority.trim_ascii()).ok()?;
+    authority.rsplit_once(':')?.1.parse().ok()
+}
+
 /// Strips a numeric port. Any other suffix stays, so that the host matches no allowed name.
 fn without_port(authority: &str) -> &str {
     let before_digits = authority.trim_end_matches(|last: char| last.is_ascii_digit());

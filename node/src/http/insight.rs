@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use attic_store::{StorePath, StorePathHash};
 use axum::extract::{Path, Query, Request};
+use axum::http::HeaderMap;
 use axum::http::request::Parts;
 use axum::routing::{get, post};
 use axum::{Extension, Json, Router};
@@ -17,8 +18,8 @@ use crate::api::advice::{PageAdvice, install_command};
 use crate::api::diagnosis::PathDiagnosis;
 use crate::api::failure::Failure;
 use crate::api::inspect::{
-    HourlyTraffic, LifetimesByPath, NodeSummary, OperationProgress, PathReport, RecentPush,
-    SearchResults,
+    HourlyTraffic, LifetimesByPath, NodeSummary, OperationProgress, PathReport, ReadableCache,
+    RecentPush, SearchResults,
 };
 use crate::api::pushers::SameNamePath;
 use crate::auth::Caller;
@@ -70,14 +71,21 @@ async fn about(
     server: AppState,
     caller: Extension<Caller>,
     query: Query<InsightQuery>,
+    headers: HeaderMap,
 ) -> ApiResult<NodeSummary> {
     let freshness = if query.clock {
         ProbeFreshness::Current
     } else {
         ProbeFreshness::Recent
     };
-    let about = about::describe_node(&server.services, &caller, freshness);
-    Ok(Json(about.await?))
+    let mut about = about::describe_node(&server.services, &caller, freshness).await?;
+    for ReadableCache { view, .. } in &mut about.caches {
+        view.needs_token = view.public && !server.is_open(view.name.as_str(), &headers);
+    }
+    about
+        .caches
+        .retain(|cache| cache.view.is_open() || cache.rights.pull);
+    Ok(Json(about))
 }
 
 /// Creates a tiny random path, which the caller substitutes to test that its Nix uses this cache.

@@ -50,7 +50,7 @@ pub(crate) fn from_memory<B>(
         return None;
     }
     let cache = server.local.caches.find(target.cache)?;
-    if !cache.settings.public {
+    if !cache.settings.public || server.is_guarded(&cache, headers) {
         return None;
     }
     let rendered = server.local.cached_narinfo(&(cache.serial, hash))?;

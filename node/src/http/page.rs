@@ -38,11 +38,12 @@ pub(super) fn try_serve<B>(server: &HttpServer, request: &Request<B>) -> Option<
         return redirect.body(Body::empty()).ok();
     }
     // A private cache looks like one that does not exist.
-    let status = if path.is_empty() || server.is_public(parse_name(path).ok()?.as_str()) {
-        StatusCode::OK
-    } else {
-        StatusCode::NOT_FOUND
-    };
+    let status =
+        if path.is_empty() || server.is_open(parse_name(path).ok()?.as_str(), request.headers()) {
+            StatusCode::OK
+        } else {
+            StatusCode::NOT_FOUND
+        };
     file(status, "text/html", include_str!("page/index.html"))
 }
 

@@ -10,11 +10,12 @@ use hyper::StatusCode;
 use hyper::header::{AUTHORIZATION, HeaderMap, HeaderValue};
 use serde::de::DeserializeOwned;
 
-use crate::api::ErrorKind;
 use crate::api::failure::Failure;
 use crate::api::rights::Rights;
+use crate::api::{ErrorKind, is_first_cache};
 use crate::auth::Caller;
 use crate::caches::Cache;
+use crate::http::client::is_exposed;
 use crate::http::state::HttpServer;
 use crate::service::caches::manage::find_cache;
 
@@ -55,9 +56,21 @@ impl HttpServer {
         find_cache(&self.services, &parse_name(name)?)
     }
 
-    pub(super) fn is_public(&self, name: &str) -> bool {
+    /// Whether a request may read a cache without a token.
+    pub(super) fn is_open(&self, name: &str, headers: &HeaderMap) -> bool {
         let cache = self.local.caches.find(name);
-        cache.is_some_and(|cache| cache.settings.public)
+        cache.is_some_and(|cache| cache.settings.public && !self.is_guarded(&cache, headers))
+    }
+
+    /// Whether a request needs a token although the cache is public. Nobody has asked for the first cache to be
+    /// public, so https and proxies open it only if the configuration says so.
+    pub(super) fn is_guarded(&self, cache: &Cache, headers: &HeaderMap) -> bool {
+        let founded = cache.settings.founded_as.as_ref().unwrap_or(&cache.name);
+        let mut tables = self.local.config.caches.iter();
+        cache.settings.public
+            && is_first_cache(founded)
+            && is_exposed(headers)
+            && !tables.any(|table| table.name == cache.name && table.public == Some(true))
     }
 
     /// Returns the rights that a request's token has on a cache.

@@ -30,10 +30,12 @@ use crate::sys::task::log_panic;
 /// Dropping the future closes all connections at once.
 pub(crate) async fn serve<L: Listener<Addr: HasClientIp>>(
     mut listener: L,
-    endpoint: HttpEndpoint,
+    mut endpoint: HttpEndpoint,
     connections_max: usize,
     mut stop: watch::Receiver<bool>,
 ) {
+    let own_address = listener.local_addr().ok();
+    endpoint.port = own_address.and_then(|address| address.port());
     let mut connections = ListenerConnections::new(endpoint, connections_max);
     let mut sweep = interval(sweep_period(&connections.timeouts));
     sweep.set_missed_tick_behavior(MissedTickBehavior::Delay);

@@ -55,6 +55,10 @@ impl Services {
             })
     }
 
+    pub(crate) fn count_refused_read(&self, cache: &CacheName) {
+        *self.refused_reads.lock().entry(cache.clone()).or_default() += 1;
+    }
+
     fn other_issuers(&self, token: &AuthToken) -> impl Iterator<Item = NodeId> + use<> {
         let me = self.local.identity().node_id();
         token.issuers().filter_map(move |issuer| match issuer {

@@ -1,6 +1,7 @@
 //! Access control, and that denials leak nothing.
 
-use attic_node_core::api::CacheView;
+use attic_node_core::api::inspect::NodeSummary;
+use attic_node_core::api::{CacheView, NodeStatus};
 use hyper::Method;
 
 use crate::harness::{SamplePath, TestNode, store_path};
@@ -265,8 +266,53 @@ async fn the_root_page_describes_the_node_and_names_no_cache() {
 }
 
 #[tokio::test]
+async fn through_a_proxy_main_needs_a_token_and_is_not_cacheable() {
+    let sample = SamplePath::file("sample", b"contents");
+    let node = TestNode::with_path(&sample).await;
+    node.create_cache("open", true).await;
+    let narinfo = sample.narinfo_target();
+    // The node keeps the narinfo in memory from now on.
+    node.get(&narinfo).await.expect(200);
+    let proxied = |target: &str| node.request(Method::GET, target).host("192.0.2.1");
+    let nar = format!("/main/nar/{}.nar.zst", sample.nar_hash().nix32());
+    for target in ["/main/nix-cache-info", &narinfo, &nar] {
+        proxied(target).send().await.expect(404);
+        let reply = proxied(target).admin().send().await.expect(200);
+        assert_eq!(reply.header("cache-control"), "private, no-cache");
+        assert_eq!(reply.header("x-attic-cache-visibility"), "");
+    }
+    for target in ["/_node/v1/caches/main", "/_api/v1/cache-config/main"] {
+        proxied(target).send().await.expect(401);
+    }
+    proxied("/open/nix-cache-info").send().await.expect(200);
+    let about: NodeSummary = proxied("/_node/v1/about").ok().await;
+    let listed: Vec<&str> = about
+        .caches
+        .iter()
+        .map(|cache| cache.view.name.as_str())
+        .collect();
+    assert_eq!(listed, ["open"]);
+    let view: CacheView = proxied("/_node/v1/caches/main").admin().ok().await;
+    assert!(view.public && view.needs_token);
+
+    let status: NodeStatus = node.api(Method::GET, "status").ok().await;
+    let mut problems = status.problems.iter();
+    let refused = problems.find(|problem| problem.title.contains("lack of a token: 3 "));
+    assert!(refused.unwrap().remedy.ends_with(PUBLIC_MAIN));
+}
+
+#[tokio::test]
+async fn the_configuration_opens_main_to_a_proxy() {
+    let node = TestNode::with_file(PUBLIC_MAIN, &[]).await;
+    let reply = node.get_with("/main/nix-cache-info", "x-forwarded-for", "192.0.2.7");
+    reply.await.expect(200);
+}
+
+const PUBLIC_MAIN: &str = "[[cache]]\nname = \"main\"\npublic = true";
+
+#[tokio::test]
 async fn foreign_hosts_are_refused() {
-    let node = TestNode::with(&[("http.allowed-hosts", "cache.lan")]).await;
+    let node = TestNode::with_file(PUBLIC_MAIN, &[("http.allowed-hosts", "cache.lan")]).await;
     let sample = SamplePath::file("sample", b"contents");
     node.publish("main", &sample).await;
     let narinfo = sample.narinfo_target();

@@ -8,7 +8,7 @@ use tempfile::TempDir;
 use testnet::attic::{AtticClient, AtticError};
 use testnet::cluster::SwitchedNetwork;
 use testnet::nix::NixClient;
-use testnet::node::{ISOLATED, TestNode};
+use testnet::node::{ISOLATED, PUBLIC_MAIN, TestNode};
 use testnet::program::{self, ProgramOutcome, ServerProcess, until};
 use testnet::seed::TestRng;
 use testnet::sys::temp_dir;
@@ -108,11 +108,32 @@ impl HttpsFixture {
 
     fn cli(&self, url: &str, authority: &str, args: &[&str]) -> ProgramOutcome {
         let mut command = self.node.cli().command(args);
-        if self.proxy.is_some() {
-            command.env("ATTIC_NODE_TOKEN", self.node.token());
-        }
+        command.env("ATTIC_NODE_TOKEN", self.node.token());
         command.args(["--endpoint", url, "--ca-file"]);
         program::run(command.arg(self.dir.path().join(authority)))
+    }
+
+    /// `use main` over https, for a Nix whose settings and netrc are in the fixture's directory.
+    fn use_main(&self) -> Command {
+        let dir = self.dir.path();
+        let conf = format!(
+            "build-users-group =\nnetrc-file = {}/netrc\n",
+            dir.display()
+        );
+        fs::write(dir.join("nix.conf"), conf).unwrap();
+        let mut command = self
+            .node
+            .cli()
+            .command(&["use", "main", "--endpoint", self.url]);
+        command.arg("--ca-file").arg(dir.join("ca.pem"));
+        command
+            .env(
+                "ATTIC_NODE_TOKEN",
+                self.node.issue_token("nix", &["--pull", "main"]),
+            )
+            .env("NIX_CONF_DIR", dir)
+            .env("NIX_CONFIG", "substitute = true\ndownload-attempts = 1");
+        command
     }
 
     /// Adds a path to the host's store, has `push` send it, and fetches it with Nix.
@@ -124,10 +145,22 @@ impl HttpsFixture {
         // Larger than the body that nginx takes by default.
         let path = NixClient::host().add_file("over-https", &TestRng::new(1).bytes(2 << 20));
         push(&path).succeeds();
-        let nix = NixClient::fresh(&self.node, "main").set("substituters", &format!("{url}/main"));
-        let mut fetch = nix.command("nix-store", &["-r"]);
-        fetch.env("NIX_SSL_CERT_FILE", self.dir.path().join("ca.pem"));
-        program::run(fetch.arg(path)).succeeds().prints(url);
+        let netrc = self.dir.path().join("netrc");
+        let token = self.node.issue_token("nix", &["--pull", "main"]);
+        let fetch_with = |login: &str| {
+            fs::write(&netrc, login).unwrap();
+            let nix = NixClient::fresh(&self.node, "main")
+                .set("substituters", &format!("{url}/main"))
+                .set("netrc-file", netrc.to_str().unwrap());
+            let mut fetch = nix.command("nix-store", &["-r"]);
+            fetch.env("NIX_SSL_CERT_FILE", self.dir.path().join("ca.pem"));
+            program::run(fetch.arg(&path))
+        };
+        fetch_with("").fails();
+        self.node.run(&["status"]).prints("public = true");
+        fetch_with(&format!("machine localhost login nix password {token}\n"))
+            .succeeds()
+            .prints(url);
     }
 
     fn assert_serves_nix_and_the_cli(&self) {
@@ -167,6 +200,7 @@ fn the_node_serves_https_and_follows_a_renewal() {
     let url = site.url;
     site.assert_serves_nix_and_the_cli();
     let mut untrusting = site.node.cli().command(&["du", "--endpoint", url]);
+    untrusting.env("ATTIC_NODE_TOKEN", site.node.token());
     program::run(&mut untrusting).fails().prints("--ca-file");
     program::run(untrusting.env("SSL_CERT_FILE", site.dir.path().join("ca.pem"))).succeeds();
     site.cli(url, "key.pem", &["du"])
@@ -236,6 +270,15 @@ fn clients_work_through_nginx_and_the_public_url_is_named() {
     let ticket: Ticket = cli.run(&["invite"]).stdout.parse().unwrap();
     let mut addresses = ticket.addresses().iter();
     assert!(addresses.any(|address| address.multiaddr().starts_with("/dns/localhost/tcp/7746")));
+}
+
+#[test]
+fn use_gives_nix_a_token_for_main_over_https() {
+    let site = HttpsFixture::without_proxy();
+    let mut command = site.use_main();
+    program::run(command.env("NIX_SSL_CERT_FILE", site.dir.path().join("ca.pem"))).succeeds();
+    let netrc = fs::read_to_string(site.dir.path().join("netrc")).unwrap();
+    assert!(netrc.contains("machine localhost"), "{netrc}");
 }
 
 #[test]
@@ -322,7 +365,13 @@ fn certificates_and_keys_may_be_der_and_of_version_1() {
 
 #[test]
 fn upstreams_buckets_and_imports_accept_a_trusted_self_signed_certificate() {
-    let site = HttpsFixture::self_signed(SELF_SIGNED);
+    let mut site = HttpsFixture::self_signed(SELF_SIGNED);
+    let https = localised(
+        &example("guides/configuration.md", "In the node"),
+        &site.dir,
+    );
+    site.node.configure(&format!("{https}\n{PUBLIC_MAIN}"));
+    site.node.crash_and_restart();
     let url = "https://localhost:7747";
     let path = NixClient::host().add_file("self-signed", b"x");
     site.node.push(&[&path]).succeeds();
@@ -351,13 +400,7 @@ fn upstreams_buckets_and_imports_accept_a_trusted_self_signed_certificate() {
 #[test]
 fn use_fails_and_names_the_certificate_if_only_this_program_trusts_it() {
     let site = HttpsFixture::without_proxy();
-    let mut command = site
-        .node
-        .cli()
-        .command(&["use", "main", "--endpoint", site.url]);
-    command.arg("--ca-file").arg(site.dir.path().join("ca.pem"));
-    command.env("NIX_CONFIG", "substitute = true\ndownload-attempts = 1");
-    program::run(&mut command)
+    program::run(&mut site.use_main())
         .exits_with(1)
         .prints("Nix does not trust the node's certificate");
 }

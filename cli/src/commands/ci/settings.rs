@@ -62,9 +62,10 @@ pub(super) struct JobPullCache {
     pub(super) name: CacheName,
     pub(super) substituter: Substituter,
     pub(super) is_private: bool,
+    pub(super) needs_token: bool,
 }
 
-/// Makes Nix fetch from `caches`, with the token of `client` for private ones, and queue its builds for the job's push.
+/// Makes Nix fetch from `caches`, with the token of `client` where they need one, and queue its builds for the job's push.
 /// If the job pushes to a private cache while the machine pushes all builds to another (`other_pusher`), the builds
 /// could leak there. The job's hook is then exclusive: it tells the machine's own hook to skip them.
 pub(super) fn add(
@@ -83,16 +84,16 @@ pub(super) fn add(
     };
     let settings = settings.map_err(CliError::NixSettings)?;
     let mut other_pusher = None;
-    for cache in caches.iter().filter(|cache| cache.is_private) {
+    for cache in caches.iter().filter(|cache| cache.needs_token) {
         token::store_for_job(client, &settings, own_conf, &mut desired, &cache.name)?;
         let owner = store.state_dir.metadata().map_or(0, |dir| dir.uid());
         if geteuid().is_root() && owner != 0 {
             ui.warn(format_args!(
-                "a single-user Nix cannot read root's token for the private cache \"{}\": run `ci` without sudo",
+                "a single-user Nix cannot read root's token for the cache \"{}\": run `ci` without sudo",
                 cache.name
             ));
         }
-        if cache.name == job.cache {
+        if cache.is_private && cache.name == job.cache {
             other_pusher = AutoPushToOtherCache::find(&settings, &job.cache);
         }
     }

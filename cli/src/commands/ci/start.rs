@@ -248,6 +248,7 @@ async fn look_up_cache(client: &Client, job: &CiJob, name: &CacheName) -> Result
         name: name.clone(),
         substituter,
         is_private: !cache.public,
+        needs_token: !cache.is_open(),
     })
 }
 

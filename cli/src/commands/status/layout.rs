@@ -70,10 +70,12 @@ impl StatusScreen<'_> {
 
 /// Wraps a problem: its mark and finding, cut to `rows_max` rows, and below them the hint, which is never cut.
 fn problem_lines(screen: TerminalSize, problem: &Problem, rows_max: usize) -> Vec<String> {
-    let [finding, hint] = describe(problem);
-    let (mark, finding) = finding.split_once(' ').unwrap_or_default();
+    let described = describe(problem);
+    let (mark, finding) = described[0].split_once(' ').unwrap_or_default();
     let mut lines = screen.clip(screen.wrap(&format!("{mark} "), finding), rows_max);
-    lines.extend(screen.wrap("   ", &hint));
+    for hint in &described[1..] {
+        lines.extend(screen.wrap("   ", hint));
+    }
     lines
 }
 

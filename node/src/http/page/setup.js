@@ -31,6 +31,7 @@ function platforms(url, keys) {
 function byHand(about, cache) {
   const url = new URL(cache.name, (isHere() && about.public_url) || location.href);
   const panel = h("div");
+  const needsToken = !cache.public || cache.needs_token;
   /** @type {HTMLButtonElement[]} */
   const choices = [];
   for (const [name, content] of Object.entries(platforms(url.href, [cache.public_key, ...cache.old_public_keys]))) {
@@ -45,8 +46,8 @@ function byHand(about, cache) {
     prose("This is for machines without attic-node. Nix trusts these keys until you remove them, even after they were retired."),
     h("div", { class: "row", role: "group", "aria-label": "Platform" }, ...choices),
     panel,
-    !cache.public && prose("This cache is private, so Nix also needs your token. Make this the first line of its `netrc-file`, usually `/etc/nix/netrc`:"),
-    !cache.public && snippet(`machine ${url.hostname} login x password TOKEN`));
+    needsToken && prose("Nix also needs your token for this cache. Make this the first line of its `netrc-file`, usually `/etc/nix/netrc`:"),
+    needsToken && snippet(`machine ${url.hostname} login x password TOKEN`));
 }
 
 /** Whether the visitor is on the node's machine. */

@@ -19,6 +19,7 @@ type SizedPath = { path: string; nar_size: number; from_nix_store?: boolean };
 interface CacheView {
   name: string;
   public: boolean;
+  needs_token?: boolean;
   tenant: boolean;
   store_dir: string;
   public_key: string;

@@ -1,5 +1,6 @@
 //! Turns a node's status into the problems that `status` lists. This module does no I/O.
 
+use attic_store::CacheName;
 use attic_store::clock_offset::ClockOffset;
 
 use crate::api::bucket::BucketView;
@@ -438,6 +439,17 @@ fn check_private_upstream(upstream: &UpstreamStatus) -> Option<Problem> {
 pub(crate) fn failing_worker(name: &str, cause: String) -> Problem {
     let hint = "See the node's log. The node keeps trying; report a panic as a bug.";
     Warning.of(format!("Background work fails: {name}"), cause, hint)
+}
+
+pub(crate) fn refused_reads_problem(cache: &CacheName, reads: u64) -> Problem {
+    let title = format!(
+        "Reads over https or through a proxy were refused for lack of a token: {reads} since the node's start"
+    );
+    let hint = format!(
+        "Give those clients a token. Or, to let anybody read, add this to the configuration and restart the node:\n\
+         [[cache]]\nname = \"{cache}\"\npublic = true"
+    );
+    Notice.of(title, "", hint)
 }
 
 pub(crate) fn unapplied_problem(cause: &String) -> Problem {

@@ -119,6 +119,10 @@ pub(crate) async fn status_with_stalls(
             .iter()
             .map(health::unapplied_problem),
     );
+    let refused_reads = services.refused_reads.lock().clone();
+    for (cache, reads) in &refused_reads {
+        problems.push(health::refused_reads_problem(cache, *reads));
+    }
     problems.extend(stalls.problems());
     problems.extend(services.blocking(|services| dropped_caches(services)).await);
     let unmet = services.blocking(|services| unmet_prerequisites(&services.local.config));

@@ -4,6 +4,7 @@ use testnet::http::Request;
 use testnet::nix::random_path;
 
 use testnet::cluster::{ONE_COPY, ProcessCluster};
+use testnet::node::PUBLIC_MAIN;
 use testnet::seed::TestRng;
 use testnet::sharing::SharingCluster;
 
@@ -40,7 +41,7 @@ fn nix_substitutes_a_path_from_the_nix_store_of_another_member() {
 
 #[test]
 fn nix_on_this_machine_is_offered_the_plain_nar_of_a_members_path() {
-    let cluster = ProcessCluster::joined_with_config(2, ONE_COPY);
+    let cluster = ProcessCluster::joined_with_config(2, &format!("{ONE_COPY}\n{PUBLIC_MAIN}"));
     let path = random_path("plain-for-nix", 1000);
     cluster[0].push(&[&path]).succeeds();
     wait_all_return(&cluster, &[1], &path, 200);
@@ -48,10 +49,9 @@ fn nix_on_this_machine_is_offered_the_plain_nar_of_a_members_path() {
         |node: usize, request| cluster[node].send(request).fields()["Compression"].clone();
     let of_nix = || Request::narinfo("main", &path).header("User-Agent", "curl/8.4.0 Nix/2.18.1");
     assert_eq!(compression(1, of_nix()), "none");
-    assert_eq!(
-        compression(1, of_nix().header("X-Forwarded-For", "10.0.0.1")),
-        "zstd"
-    );
+    for (name, value) in [("X-Forwarded-For", "10.0.0.1"), ("Host", "192.0.2.1")] {
+        assert_eq!(compression(1, of_nix().header(name, value)), "zstd");
+    }
     assert_eq!(compression(1, Request::narinfo("main", &path)), "zstd");
     assert_eq!(compression(0, of_nix()), "zstd");
 }

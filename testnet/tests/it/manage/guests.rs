@@ -146,7 +146,7 @@ fn a_node_accepts_the_host_of_its_public_url() {
     let node = TestNode::with_config("[http]\npublic-url = \"https://cache.example.org\"\n");
     for (host, status) in [("cache.example.org", 200), ("other.example.org", 421)] {
         let info = Request::get("/main/nix-cache-info").header("host", host);
-        let response = node.send(info);
+        let response = node.send_as_admin(info);
         assert_eq!(response.status, status, "{host}");
     }
 }

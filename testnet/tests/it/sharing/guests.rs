@@ -22,12 +22,15 @@ fn guest_of(sharing: &SharingCluster) -> NixClient {
         .on_host_of(&sharing.nodes[0])
 }
 
-fn narinfo_for_guest(path: &str) -> Request {
-    Request::narinfo("main", path).header("Host", HOST)
+fn narinfo_for_guest(sharing: &SharingCluster, path: &str) -> Request {
+    let port = sharing.nodes[0].address().port();
+    Request::narinfo("main", path).header("Host", &format!("{HOST}:{port}"))
 }
 
 fn status_for_guest(sharing: &SharingCluster, path: &str) -> u16 {
-    sharing.nodes[0].send(narinfo_for_guest(path)).status
+    sharing.nodes[0]
+        .send(narinfo_for_guest(sharing, path))
+        .status
 }
 
 #[test]
@@ -50,7 +53,7 @@ fn a_guest_gets_what_its_host_offers_and_nothing_else() {
     assert!(node.run(&["status"]).stdout.contains("write '*-secret'"));
 
     assert_eq!(node.narinfo("main", &offered).status, 404);
-    let as_pusher = node.send_as_admin(narinfo_for_guest(&offered));
+    let as_pusher = node.send_as_admin(narinfo_for_guest(&sharing, &offered));
     assert_eq!(as_pusher.status, 404, "`nix copy` would not upload it");
     node.run_ok(&["share", "pause"]);
     assert_eq!(status_for_guest(&sharing, &offered), 404);

@@ -10,7 +10,7 @@ use testnet::cluster::{IpFamily, SwitchedNetwork};
 use testnet::http::Request;
 use testnet::nginx::NginxServer;
 use testnet::nix::{NixClient, NixKeyPair, random_path};
-use testnet::node::TestNode;
+use testnet::node::{PUBLIC_MAIN, TestNode};
 use testnet::program::until;
 use testnet::sys::{hash_part, temp_dir};
 
@@ -340,7 +340,7 @@ fn the_colleague_delivers_what_the_public_cache_fails_with_and_doctor_says_why()
 
 #[test]
 fn a_served_narinfo_outlives_its_holder_for_this_machine_while_nix_conf_agrees() {
-    let mut world = PublicCacheFixture::new();
+    let mut world = PublicCacheFixture::with_laptop(|_, _| PUBLIC_MAIN.to_owned());
     let shared = world.shared_package("tool-1.0", SMALL);
     let request = world.nar_request(&shared);
     world.stop_colleague();
