@@ -167,7 +167,7 @@ const GROUPS: &[(&str, &[HelpEntry])] = &[
     ]),
     ("Manage caches", &[
         HelpEntry { subcommand: "cache", page: "guides/access.md", examples: &[
-            "sudo attic-node cache create team --private",
+            "sudo attic-node cache create team",
             "sudo attic-node cache list",
             "sudo attic-node cache info team",
             "sudo attic-node cache configure team --retention-period 90d",

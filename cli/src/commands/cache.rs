@@ -39,10 +39,7 @@ async fn create(context: &Context, args: CacheCreateArgs) -> Result<()> {
     let client = context.client()?;
     let mut settings = patch_from_args(&args.settings);
     settings.shared = args.local.then_some(false);
-    // On somebody else's node, which a login names, a new cache is private by default.
-    if client.is_from_login() {
-        settings.public.get_or_insert(false);
-    }
+    settings.public = Some(args.settings.public);
     let create = CacheCreateRequest {
         name: args.cache,
         settings,
@@ -60,11 +57,6 @@ async fn create(context: &Context, args: CacheCreateArgs) -> Result<()> {
         return ui.json(&view);
     }
     ui.note(format_args!("✅ Created cache \"{}\"", view.name));
-    if view.public && !args.settings.public {
-        ui.note(
-            "Anybody who reaches the node can read it; --private makes one that needs a token.",
-        );
-    }
     if let Some(why) = &view.unshared_because {
         ui.warn(format_args!(
             "the cache is on this node only, because {why}"

@@ -69,10 +69,13 @@ pub(super) async fn run(context: &Context, args: &RevokeArgs) -> Result<()> {
         ));
     }
     if let Some(cache) = reply.caches.first() {
+        let known = client.caches().await.unwrap_or_default();
+        let is_public = known.iter().any(|view| view.public && view.name == *cache);
+        let option = if is_public { " --public" } else { "" };
         ui.hint(format_args!(
             "replace each of these caches by one of the same name, and push again: {}, then {}",
             ui.command(format_args!("cache destroy {cache}")),
-            ui.command(format_args!("cache create {cache}"))
+            ui.command(format_args!("cache create {cache}{option}"))
         ));
     }
     if reply.was_admin {

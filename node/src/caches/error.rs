@@ -49,7 +49,8 @@ pub enum CacheError {
     StoreDir(#[from] StorePathError),
     #[error(
         "{} holds no settings of a cache: restore it from a backup, or delete it and recreate \
-         the cache with `attic-node cache create`, which keeps its key and its paths",
+         the cache with `attic-node cache create`, which keeps its key and its paths; add --public \
+         if it was public",
         path.display()
     )]
     Settings {
@@ -60,7 +61,7 @@ pub enum CacheError {
     #[error(
         "the secret key of cache {cache} is damaged: restore keys/{cache}.key from a backup, or \
          delete it and caches/{cache}.toml and run `attic-node cache create` to recreate the \
-         cache with another key"
+         cache with another key; add --public if it was public"
     )]
     KeyFile {
         cache: CacheName,

@@ -22,7 +22,7 @@ async fn a_writer_of_one_cache_cannot_plant_a_frame_that_another_serves() {
 async fn no_member_can_plant_a_frame_beside_a_local_cache() {
     let founder = TestMember::start().await;
     founder.post("/cluster/init", json!({})).await;
-    let local = json!({ "name": "local", "settings": { "shared": false } });
+    let local = json!({ "name": "local", "settings": { "public": true, "shared": false } });
     founder.post("/caches", local).await;
     assert!(!copies_odd_frame(&founder, "*").await);
     check_serves_own_frame(&founder, "local").await;

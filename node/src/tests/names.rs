@@ -136,7 +136,7 @@ async fn a_rejoining_node_keeps_its_caches() {
     let two = TestMember::start().await;
     one.post("/cluster/init", json!({})).await;
     one.let_in(&two).await;
-    two.create("own", json!({})).await;
+    two.create("own", json!({ "public": true })).await;
     two.create("vault", json!({ "public": false })).await;
     let names = two.names();
     for (number, name) in (0..).zip(["main", "own", "vault"]) {
@@ -212,7 +212,7 @@ async fn a_cache_made_private_before_rejoining_stays_local() {
     let two = TestMember::start().await;
     one.post("/cluster/init", json!({})).await;
     one.let_in(&two).await;
-    two.create("own", json!({})).await;
+    two.create("own", json!({ "public": true })).await;
     let id = two.cache_id("own");
     let key = two.services.local.caches.find("own").unwrap().public_key();
     two.post("/cluster/leave", json!({})).await;

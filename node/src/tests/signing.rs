@@ -395,7 +395,8 @@ async fn a_member_that_joins_later_refuses_an_ended_key_for_any_cache() {
     founder.post("/cluster/init", json!({})).await;
     let (open, _) = founder.publish("main", 1, noise("open", 100)).await;
     founder.until_known(founder.cache_id("main"), &open).await;
-    founder.post("/caches", json!({ "name": "gone" })).await;
+    let gone = json!({ "name": "gone", "settings": { "public": true } });
+    founder.post("/caches", gone).await;
     let id = founder.cache_id("gone");
     let first = founder.cache("gone").secret.clone().unwrap();
     founder.post("/caches/gone/key/rotate", json!({})).await;

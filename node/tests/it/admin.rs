@@ -62,7 +62,7 @@ async fn status_reports_addresses_and_state() {
 async fn caches_are_created_and_destroyed() {
     let node = TestNode::start().await;
     let sample = SamplePath::file("sample", b"contents");
-    let create = json!({ "name": "team", "settings": { "priority": 20 } });
+    let create = json!({ "name": "team", "settings": { "priority": 20, "public": true } });
     let made: CacheView = node.post("caches", &create).await;
     assert_eq!((made.priority, made.public), (20, true));
     let again = node.call(Method::POST, "caches", &create).await;

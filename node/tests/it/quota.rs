@@ -62,7 +62,7 @@ async fn uploads_beyond_the_quota_return_507_until_there_is_space() {
 #[tokio::test]
 async fn a_quota_bounds_one_cache() {
     let node = TestNode::start().await;
-    let create = json!({ "name": "other" });
+    let create = json!({ "name": "other", "settings": { "public": true } });
     let other: CacheView = node.post("caches", &create).await;
     assert_eq!(other.quota, None);
     let samples = ["one", "two"].map(|name| SamplePath::noise(name, 30_000));

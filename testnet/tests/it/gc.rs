@@ -224,7 +224,14 @@ fn a_node_collects_by_itself() {
         &TestNode::with_config("[gc]\ninterval = \"1s\"\ndefault-retention-period = \"2s\"\n");
     let cli = node.cli();
     let mut seed = TestRng::for_test("expiry-itself");
-    cli.run_ok(&["cache", "create", "kept", "--retention-period", "0s"]);
+    cli.run_ok(&[
+        "cache",
+        "create",
+        "kept",
+        "--public",
+        "--retention-period",
+        "0s",
+    ]);
     let upload = SyntheticUpload::random(&mut seed, "expires", 9000);
     for cache in ["main", "kept"] {
         node.publish(cache, &upload);

@@ -154,7 +154,7 @@ fn an_upstream_for_a_missing_cache_is_reported() {
     let warnings: Vec<&str> = log.lines().filter(|line| warned(line)).collect();
     assert!(warnings.len() == 1 && warnings[0].contains("mian"), "{log}");
 
-    node.run_ok(&["cache", "create", "mian"]);
+    node.run_ok(&["cache", "create", "mian", "--public"]);
     let status = node.run_ok(&["status"]);
     assert!(!status.stdout.contains(listed), "{status}");
     let check = node.run_ok(&["config", "check"]);
@@ -309,7 +309,7 @@ fn a_late_look_up_is_not_waited_for_again() {
         table(&measure, "measure")
     );
     let node = TestNode::with_config(&config);
-    node.run_ok(&["cache", "create", "measure"]);
+    node.run_ok(&["cache", "create", "measure", "--public"]);
     let path = "/nix/store/00000000000000000000000000000000-missing";
     assert_eq!(narinfo_status(&node, path), 404);
     // The timing reference is an earlier lookup that waits for its full deadline.

@@ -25,7 +25,7 @@ pub(crate) fn find_cache(services: &Services, name: &CacheName) -> Result<Arc<Ca
     cache.ok_or_else(|| CacheError::Absent(name.clone()).into())
 }
 
-/// Creates a cache. Unless `settings.shared` decides, it is shared with the cluster if allowed. Blocks on the disk.
+/// Creates a cache. Unless `settings` decide, it is private, and shared with the cluster if allowed. Blocks on the disk.
 pub(crate) fn create_cache(
     services: &Services,
     caller: &Caller,
@@ -33,6 +33,7 @@ pub(crate) fn create_cache(
     mut settings: CachePatch,
     secret: Option<SecretKey>,
 ) -> Result<CacheView, Failure> {
+    settings.public.get_or_insert(false);
     if !caller.may_create_any_name() {
         if settings.tenant == Some(false) {
             return Err(tenant_mark_refusal());

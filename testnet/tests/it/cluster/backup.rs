@@ -70,7 +70,7 @@ fn refounding_carries_paths_and_pins_over_under_new_keys() {
     cluster.admit(1, &["--write", "*"]);
     cluster.wait_writable(1, "main");
     cluster[0].run_ok(&["cache", "create", "team", "--private"]);
-    cluster[0].run_ok(&["cache", "create", "own", "--local"]);
+    cluster[0].run_ok(&["cache", "create", "own", "--public", "--local"]);
     let path = push_and_spread(&cluster, 1, &[0], "carried-over", 1000);
     cluster[1].run_ok(&["pin", "add", "main", "release", &path, "--publish"]);
     let old_cluster = cluster[0].view().cluster;

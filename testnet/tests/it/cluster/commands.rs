@@ -170,7 +170,7 @@ fn invite_and_join_print_json() {
 #[test]
 fn join_counts_the_absent_members_and_prints_the_lines_for_nix_alone() {
     let founder = office();
-    founder.run_ok(&["cache", "create", "tools"]);
+    founder.run_ok(&["cache", "create", "tools", "--public"]);
     until("the cache to be shared", || {
         founder.view().caches.len() == 2
     });

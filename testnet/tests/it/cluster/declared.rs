@@ -14,7 +14,7 @@ fn a_node_joins_when_its_ticket_appears_and_stays_out_after_leaving() {
     let dir = temp_dir();
     let file = dir.path().join("ticket");
     cluster[1].configure(&format!(
-        "[mesh]\nticket-file = {file:?}\n[[cache]]\nname = \"tools\""
+        "[mesh]\nticket-file = {file:?}\n[[cache]]\nname = \"tools\"\npublic = true"
     ));
     cluster[1].crash_and_restart();
     until("the missing file to be reported", || {
@@ -72,7 +72,8 @@ fn tables_make_and_change_caches_and_destroy_none() {
 fn a_retired_key_does_not_return_from_its_file() {
     let key = NixKeyPair::generate("team-1");
     let file = key.secret_file();
-    let table = format!("{ISOLATED}[[cache]]\nname = \"team\"\nkey-file = {file:?}\n");
+    let table =
+        format!("{ISOLATED}[[cache]]\nname = \"team\"\npublic = true\nkey-file = {file:?}\n");
     for is_in_cluster in [false, true] {
         let mut node = TestNode::with_config(&table);
         if is_in_cluster {

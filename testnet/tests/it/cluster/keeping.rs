@@ -124,7 +124,7 @@ fn the_reference_count_follows_the_pins_and_removals_of_another_member() {
 fn a_tenant_learns_nothing_of_unpublished_pins_and_other_caches() {
     let (cluster, [library, ..]) = office();
     let laptop = &cluster[1];
-    laptop.run_ok(&["cache", "create", "vault"]);
+    laptop.run_ok(&["cache", "create", "vault", "--public"]);
     let mut secret = SyntheticUpload::random(&mut TestRng::for_test("secret"), "secret", 1000);
     secret.references = vec![library.base_name()];
     laptop.publish("vault", &secret);

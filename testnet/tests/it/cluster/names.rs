@@ -34,7 +34,7 @@ fn caches_of_one_name_from_both_sides_of_a_partition_are_both_served() {
         random_path("partition-bar-2", 1000),
     ];
     for (node, path) in [0, 2].into_iter().zip(&paths) {
-        cluster[node].run_ok(&["cache", "create", "bar"]);
+        cluster[node].run_ok(&["cache", "create", "bar", "--public"]);
         cluster[node].run_ok(&["push", "bar", path]);
     }
     let keys = [0, 2].map(|node| cluster[node].public_key("bar"));
@@ -110,7 +110,7 @@ fn a_rejoining_node_has_the_same_caches() {
     let view = cluster[0].cli().json(&["cluster", "info"]);
     assert_eq!(view["members"], 3, "{view}");
     for (node, name) in [(0, "foo"), (1, "mine")] {
-        cluster[node].run_ok(&["cache", "create", name]);
+        cluster[node].run_ok(&["cache", "create", name, "--public"]);
     }
     cluster.wait_writable(1, "foo");
     cluster.wait_writable(0, "mine");
@@ -181,7 +181,7 @@ fn a_main_that_hides_the_clusters_is_reported_and_gives_way_on_rejoining() {
     let cluster = ProcessCluster::new(2);
     cluster[0].run_ok(&["cache", "destroy", "main", "--no-confirm"]);
     cluster.admit(1, &["--write", "*"]);
-    cluster[0].run_ok(&["cache", "create", "main"]);
+    cluster[0].run_ok(&["cache", "create", "main", "--public"]);
     let (key, displaced) = soon("the cluster's main", || {
         caches_named(&cluster, 1, "main").pop_first()
     });

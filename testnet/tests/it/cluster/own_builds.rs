@@ -127,7 +127,7 @@ fn a_wait_that_cannot_end_fails_before_the_upload() {
 fn builds_that_will_not_go_to_the_team_do_not_count() {
     let cluster = ProcessCluster::joined_with_config(2, "[mesh]\nreplicas = 2");
     let node = &cluster[0];
-    node.run_ok(&["cache", "create", "mine", "--local"]);
+    node.run_ok(&["cache", "create", "mine", "--public", "--local"]);
     let count_after_worker = |options: &[&str]| {
         let worker = node.cli().start(&[&["queue", "run"], options].concat());
         worker.wait_for_stderr("Pushing the paths");

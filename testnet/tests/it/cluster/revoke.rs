@@ -182,7 +182,7 @@ fn a_member_cannot_revoke() {
 #[test]
 fn an_administrator_rotates_and_destroys_a_revoked_nodes_cache() {
     let mut cluster = ProcessCluster::joined(4);
-    cluster[3].run_ok(&["cache", "create", "tools"]);
+    cluster[3].run_ok(&["cache", "create", "tools", "--public"]);
     let made = random_path("orphaned", 1000);
     cluster[3].run_ok(&["push", "tools", &made]);
     let response_of =
@@ -209,7 +209,7 @@ fn an_administrator_rotates_and_destroys_a_revoked_nodes_cache() {
         cluster[1].public_key("tools") == rotated
     });
     cluster[0].run_ok(&destroy);
-    cluster[0].run_ok(&["cache", "create", "tools"]);
+    cluster[0].run_ok(&["cache", "create", "tools", "--public"]);
     let new = cluster[0].public_key("tools");
     assert!(new != old && new != rotated);
     cluster.network().heal_all();

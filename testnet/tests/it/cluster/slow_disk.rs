@@ -19,7 +19,7 @@ fn a_segment_that_waits_for_the_disk_reaches_no_peer_and_blocks_no_reader() {
     let unannounced = push(slow, "unannounced");
     pair.wait_for_sync_of(".log");
     // Applying this waits for the disk too.
-    quick.run_ok(&["cache", "create", "other"]);
+    quick.run_ok(&["cache", "create", "other", "--public"]);
 
     pair.check_readers();
     // Only the answer to a query can tell of this path.
@@ -39,7 +39,7 @@ fn readers_are_served_while_writers_wait_for_their_files() {
     let writers: [(&[&str], _); 4] = [
         (&["push", "main", &pair.stored], "outbox"),
         (&["share", "off"], "sharing.json"),
-        (&["cache", "create", "other"], "other"),
+        (&["cache", "create", "other", "--public"], "other"),
         (
             &[
                 "token",

@@ -79,7 +79,7 @@ impl SoakTest {
         };
         soak.give_cap_to(MEMBERS - 1);
         soak.cluster[STEADY].run_ok(&["cluster", "init"]);
-        soak.cluster[STEADY].run_ok(&["cache", "create", "staging"]);
+        soak.cluster[STEADY].run_ok(&["cache", "create", "staging", "--public"]);
         for member in 1..MEMBERS {
             soak.admit(member);
         }

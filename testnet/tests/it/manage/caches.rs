@@ -46,7 +46,7 @@ fn paths_are_listed_measured_and_removed() {
 fn changes_are_reported_in_json() {
     let node = &TestNode::start();
     let cli = node.cli();
-    let made = cli.json(&["cache", "create", "other", "--priority", "30"]);
+    let made = cli.json(&["cache", "create", "other", "--public", "--priority", "30"]);
     assert_eq!(made["name"], "other");
     assert_eq!(made["priority"], 30);
     let set = cli.json(&["cache", "configure", "other", "--priority", "31"]);
@@ -239,7 +239,7 @@ fn ls_follows_references() {
 fn caches_are_created_configured_and_destroyed() {
     let node = &TestNode::start();
     let cli = node.cli();
-    cli.run_ok(&["cache", "create", "second", "--priority", "41"]);
+    cli.run_ok(&["cache", "create", "second", "--public", "--priority", "41"]);
     cli.run(&["cache", "create", "second"]).fails();
     cli.run(&["cache", "create", "../up"]).exits_with(2);
     cli.run_ok(&["cache", "list"])
@@ -344,7 +344,14 @@ fn a_cache_is_created_with_a_key_and_rules_of_its_own() {
     let own = NixKeyPair::generate("own-1");
     let required = NixKeyPair::generate("required-1");
     let key_file = own.secret_file();
-    let create = ["cache", "create", "strict", "--key-file", &key_file];
+    let create = [
+        "cache",
+        "create",
+        "strict",
+        "--public",
+        "--key-file",
+        &key_file,
+    ];
     cli.run_ok(&[&create[..], &["--require-signed-by", &required.public]].concat());
     assert_eq!(node.public_key("strict"), own.public);
     let info = cli.json(&["cache", "info", "strict"]);
@@ -366,7 +373,14 @@ fn a_cache_is_created_with_a_key_and_rules_of_its_own() {
     fresh.realise(&[&signed]).succeeds();
     fresh.realise(&[&unsigned]).fails();
 
-    cli.run_ok(&["cache", "create", "elsewhere", "--store-dir", "/gnu/store"]);
+    cli.run_ok(&[
+        "cache",
+        "create",
+        "elsewhere",
+        "--public",
+        "--store-dir",
+        "/gnu/store",
+    ]);
     let info = node.get("/elsewhere/nix-cache-info").text();
     assert!(info.contains("StoreDir: /gnu/store\n"), "{info}");
     cli.run(&["push", "elsewhere", &signed])
@@ -423,10 +437,23 @@ fn secrets_are_readable_by_their_owner_only() {
 }
 
 #[test]
-fn a_public_default_and_a_dropped_upstream_key_are_mentioned() {
+fn a_new_cache_is_private_unless_it_is_made_public() {
+    let node = TestNode::with_config("[[cache]]\nname = \"declared\"\n");
+    node.run_ok(&["cache", "create", "team"]);
+    node.run_ok(&["cache", "create", "open", "--public"]);
+    until("the declared cache", || {
+        node.run(&["cache", "info", "declared"]).status.success()
+    });
+    for (cache, status) in [("team", 404), ("declared", 404), ("open", 200)] {
+        let info = node.get(&format!("/{cache}/nix-cache-info"));
+        assert_eq!(info.status, status, "{cache}");
+    }
+}
+
+#[test]
+fn a_dropped_upstream_key_is_mentioned() {
     let node = TestNode::start();
-    node.run_ok(&["cache", "create", "team"])
-        .prints("Anybody who reaches the node");
+    node.run_ok(&["cache", "create", "team"]);
     let skip = [
         "cache",
         "configure",

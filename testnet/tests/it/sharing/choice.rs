@@ -100,7 +100,7 @@ fn a_path_that_public_caches_have_signed_is_offered_for_them_while_the_key_is_va
     for cache in ["one", "two"] {
         let key = NixKeyPair::generate(&format!("{cache}-1"));
         let file = key.secret_file();
-        sharing.nodes[0].run_ok(&["cache", "create", cache, "--key-file", &file]);
+        sharing.nodes[0].run_ok(&["cache", "create", cache, "--public", "--key-file", &file]);
         store.sign(&forged, &NixKeyPair::generate(&format!("{cache}-1")));
         for path in [&secret, &source, &removed, &tool] {
             store.sign(path, &key);

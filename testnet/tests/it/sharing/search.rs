@@ -13,7 +13,14 @@ fn the_admin_alone_finds_the_builds_that_are_offered() {
     let node = &sharing.nodes[0];
     let store = &sharing.stores[0];
     let key = NixKeyPair::generate("team-1");
-    node.run_ok(&["cache", "create", "team", "--key-file", &key.secret_file()]);
+    node.run_ok(&[
+        "cache",
+        "create",
+        "team",
+        "--public",
+        "--key-file",
+        &key.secret_file(),
+    ]);
     sharing.nodes.invite(0, &[]);
     let [_, pushed, shared] = ["tool-secret", "tool-pushed", "tool-shared"].map(|name| {
         let path = store.add_file(name, b"x");

@@ -47,7 +47,7 @@ fn a_path_whose_contents_were_seen_before_gets_its_copy() {
     let mut seed = TestRng::for_test("copies-again");
     let again = SyntheticUpload::random(&mut seed, "again", 10_000);
     let promoted = SyntheticUpload::random(&mut seed, "promoted", 10_000);
-    cluster[0].run_ok(&["cache", "create", "staging"]);
+    cluster[0].run_ok(&["cache", "create", "staging", "--public"]);
     cluster[0].publish("main", &again);
     cluster[0].publish("staging", &promoted);
     wait_copies(&cluster, &[1], &again.path(), 1);

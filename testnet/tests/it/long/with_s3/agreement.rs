@@ -68,7 +68,7 @@ fn four_nodes_and_a_bucket_agree_on_what_is_garbage() {
         cluster.join(node, &member).succeeds();
     }
     cluster.wait_connected(&[0, 1, 2, 3]);
-    cluster[0].run_ok(&["cache", "create", "ci"]);
+    cluster[0].run_ok(&["cache", "create", "ci", "--public"]);
     for node in 0..4 {
         cluster.wait_writable(node, "main");
         cluster.wait_writable(node, "ci");
