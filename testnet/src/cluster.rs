@@ -174,10 +174,13 @@ impl ProcessCluster {
         self.nodes.len()
     }
 
-    /// `attic-node invite args…` on a node: the ticket.
+    /// `attic-node invite args…` on a node: the ticket. It reads all caches, unless `args` has `--read`.
     #[track_caller]
     pub fn invite(&self, node: usize, args: &[&str]) -> String {
-        let args = [&["invite"], args].concat();
+        let mut args = [&["invite"], args].concat();
+        if !args.iter().any(|arg| arg.starts_with("--read")) {
+            args.push("--read=*");
+        }
         let printed = self[node].run_ok(&args);
         printed.stdout.trim().to_owned()
     }

@@ -47,6 +47,8 @@ pub(crate) struct MemberSetArgs {
     pub(crate) node: String,
     /// Caches that it may read; `*` matches any characters, and an empty argument means none
     /// (repeatable)
+    ///
+    /// The patterns replace its list. `--read=-public` stands for the public caches, later ones too.
     #[arg(long, value_name = "PATTERN")]
     pub(crate) read: Vec<String>,
     /// Caches that it may write, likewise

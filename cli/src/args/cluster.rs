@@ -120,10 +120,11 @@ pub(crate) struct InviteArgs {
     #[arg(long, value_enum, default_value = "member")]
     pub(crate) role: InviteRole,
     /// Caches the new node may read, including private ones; `*` matches any characters
-    /// (repeatable)
+    /// (repeatable) [default: the public caches; for a keeper, all]
     ///
-    /// All members see these patterns, so naming a private cache reveals its name.
-    #[arg(long, value_name = "PATTERN", default_value = "*")]
+    /// A node also reads the caches that it may write. `--read=-public` stands for the public caches,
+    /// later ones too. All members see these patterns, so naming a private cache reveals its name.
+    #[arg(long, value_name = "PATTERN")]
     pub(crate) read: Vec<String>,
     /// Caches the new node may write (repeatable) [default: none]
     #[arg(long, value_name = "PATTERN")]

@@ -1,7 +1,8 @@
 //! `cache create | list | info | configure | destroy`: manages a node's caches through its API.
 
+use attic_node_core::api::token::CachePattern;
 use attic_node_core::api::{
-    CacheCreateRequest, CachePatch, CacheView, RetentionPeriod, is_first_cache,
+    CacheCreateRequest, CachePatch, CacheView, PeerState, RetentionPeriod, Role, is_first_cache,
 };
 use attic_node_core::config::keys::NIXOS_KEY;
 use attic_store::cache_name::CacheName;
@@ -10,10 +11,12 @@ use crate::args::flags::{ConfirmArgs, JsonArgs};
 use crate::args::{
     CacheCommand, CacheConfigureArgs, CacheCreateArgs, CacheSettingsArgs, PublicKeyOrEmpty,
 };
+use crate::client::Client;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::{bytes, span};
 use crate::input::secret_key::read_secret_key;
+use crate::show::cluster::member_label;
 use crate::ui::Ui;
 
 pub(super) async fn run(context: &Context, subcommand: CacheCommand) -> Result<()> {
@@ -50,6 +53,7 @@ async fn create(context: &Context, args: CacheCreateArgs) -> Result<()> {
         warn_of_dropped_upstream(ui, &view);
     }
     warn_of_older_writers(ui, &view);
+    warn_of_excluded_servers(ui, &client, &view).await;
     if !args.local {
         warn_of_node_local_settings(ui, &args.settings, &view);
     }
@@ -122,6 +126,9 @@ async fn configure(context: &Context, args: &CacheConfigureArgs) -> Result<()> {
         warn_of_dropped_upstream(ui, &view);
     }
     warn_of_older_writers(ui, &view);
+    if args.share {
+        warn_of_excluded_servers(ui, &client, &view).await;
+    }
     warn_of_node_local_settings(ui, &args.settings, &view);
     if args.json.json {
         return ui.json(&view);
@@ -154,6 +161,47 @@ fn warn_of_older_writers(ui: &Ui, view: &CacheView) {
         view.older_writers.join(", ")
     ));
     ui.hint("upgrade them, or take their right to write with `attic-node member set`");
+}
+
+/// Names the members that keep all paths, on their disk or in the bucket, but may not read this private cache.
+async fn warn_of_excluded_servers(ui: &Ui, client: &Client, view: &CacheView) {
+    if view.public || !view.shared {
+        return;
+    }
+    // A tenant may not list the members, and could not change their rights.
+    let Ok(peers) = client.peers().await else {
+        return;
+    };
+    let name = view.founded_as.as_ref().unwrap_or(&view.name);
+    let is_match = |text: &String| {
+        let pattern = text.parse::<CachePattern>();
+        pattern.is_ok_and(|pattern| pattern.matches(name))
+    };
+    for peer in peers {
+        let is_server = peer.keeps_all || peer.role == Role::Keeper;
+        let has_left = matches!(peer.state, PeerState::Left { .. });
+        if !is_server || has_left || peer.read.iter().chain(&peer.write).any(is_match) {
+            continue;
+        }
+        let server = member_label(ui, peer.node, peer.name.as_deref());
+        ui.warn(format_args!(
+            "{server} may not read \"{name}\", and so keeps no copies of it"
+        ));
+        // The options replace the member's list, so they repeat what it has.
+        let kept: Vec<String> = peer
+            .read
+            .iter()
+            .map(|pattern| format!("--read='{pattern}' "))
+            .collect();
+        let command = ui.command(format_args!(
+            "member set {} {}--read={name}",
+            peer.node,
+            kept.concat()
+        ));
+        ui.hint(format_args!(
+            "to let it, run on an administrator: {command}"
+        ));
+    }
 }
 
 /// Warns about the given settings that a cluster does not replicate. A node without a cluster gets a note too, since a

@@ -8,7 +8,7 @@ use attic_node_core::api::command_hints::NodeLocation;
 use attic_node_core::api::token::CachePattern;
 use attic_node_core::api::{CacheView, InviteRequest};
 
-use crate::args::cluster::InviteArgs;
+use crate::args::cluster::{InviteArgs, InviteRole};
 use crate::client::Client;
 use crate::context::Context;
 use crate::exit::Result;
@@ -22,9 +22,16 @@ use crate::ui::{Ui, unix_now};
 pub(super) async fn run(context: &Context, args: InviteArgs) -> Result<()> {
     let ui = &context.ui;
     let uses = (!args.open).then_some(args.uses.unwrap_or(1));
+    let mut read = args.read;
+    if read.is_empty() {
+        read.push(match args.role {
+            InviteRole::Member => CachePattern::PUBLIC.to_owned(),
+            InviteRole::Keeper => CachePattern::any().to_string(),
+        });
+    }
     let request = InviteRequest {
         role: args.role.into(),
-        read: args.read,
+        read,
         write: args.write,
         no_key: args.no_key,
         expires_seconds: args.expires.seconds(),
@@ -95,7 +102,9 @@ fn unknown_caches(request: &InviteRequest, caches: &[CacheView]) -> Vec<String> 
         .iter()
         .map(|cache| cache.founded_as.as_ref().unwrap_or(&cache.name));
     let is_known = |pattern: CachePattern| {
-        pattern == CachePattern::any() || names.clone().any(|name| pattern.matches(name))
+        pattern == CachePattern::any()
+            || pattern.is_public()
+            || names.clone().any(|name| pattern.matches(name))
     };
     let mut unknown: BTreeSet<_> = request.read.iter().chain(&request.write).collect();
     unknown.retain(|pattern| !pattern.parse().is_ok_and(is_known));

@@ -112,6 +112,7 @@ pub(crate) fn connected_text(other_connected: u64, members: u64) -> String {
 pub(crate) fn patterns_text(patterns: &[String]) -> String {
     match patterns {
         [] => "nothing".to_owned(),
+        [only] if only == CachePattern::PUBLIC => "public caches".to_owned(),
         _ => patterns.join(" "),
     }
 }

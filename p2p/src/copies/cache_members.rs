@@ -107,7 +107,7 @@ impl CacheMembers {
                 continue;
             };
             let may_write = scopes.may_write(name);
-            let may_read = may_write || scopes.may_read(name);
+            let may_read = scopes.may_read(name, config.public);
             if node == cache_members.me {
                 cache_members.may_read = may_read;
                 cache_members.may_write = may_write;

@@ -120,7 +120,7 @@ impl CacheMembers {
         }
         let promisers = copies.promised_by.iter();
         let others = promisers.filter(|node| **node != requester && **node != self.me);
-        scopes.may_read(name)
+        scopes.may_read(name, config.public)
             && (self.policy(self.me) == CopyPolicy::All || others.count() < self.target_copies())
     }
 }

@@ -15,7 +15,6 @@ use crate::ids::{CacheId, NodeId, RecordId};
 use crate::log::{LogError, LogStore};
 use crate::membership::certificate::{CertIssuer, Certificate};
 use crate::membership::gate::RENEWAL_GRACE;
-use crate::membership::scopes::Scopes;
 use crate::membership::time::UnixTime;
 use crate::record::{
     Attachment, MemberAbilities, OriginalPush, PathRecord, PathRemovalRecord, Record,
@@ -102,7 +101,7 @@ impl Directory {
         // A repeat counts only if its author may write the cache. Also, every stored segment must have been applied.
         let may_write_all = self
             .member(heir)
-            .is_some_and(|heir| Scopes::all().is_within(&heir.scopes));
+            .is_some_and(|heir| heir.scopes.covers_all());
         if !may_write_all || heir == job || log.last_seq(job) != self.seq(job) {
             return Ok(false);
         }

@@ -130,6 +130,8 @@ impl Directory {
     }
 }
 
+/// The patterns that may match a private cache.
 fn patterns(scopes: &Scopes) -> impl Iterator<Item = &CachePattern> {
-    scopes.read().iter().chain(scopes.write())
+    let all = scopes.read().iter().chain(scopes.write());
+    all.filter(|pattern| !pattern.is_public())
 }

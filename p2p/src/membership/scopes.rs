@@ -18,13 +18,15 @@ use super::bounded;
 ///
 /// **Shape**: two sets of at most [`Scopes::PATTERNS_MAX`] patterns, ordered. Default is no right
 /// at all. [`Scopes::is_keyless`] travels as the read pattern `-no-key`, which matches no cache name,
-/// so older versions carry it along.
+/// so older versions carry it along. So does [`CachePattern::PUBLIC`], which gives them no right. Each of the
+/// [`Scopes::with_public_names`] travels as two read patterns, `NAME` and `--NAME`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "RawScopes", into = "RawScopes")]
 pub struct Scopes {
     read: Vec<CachePattern>,
     write: Vec<CachePattern>,
     is_keyless: bool,
+    public_names: Vec<CachePattern>,
 }
 
 impl Scopes {
@@ -44,11 +46,39 @@ impl Scopes {
         }
         let is_keyless = read.contains(&CachePattern::no_key());
         read.retain(|pattern| *pattern != CachePattern::no_key());
+        let is_marked = |name: &CachePattern| name.mark().is_some_and(|mark| read.contains(&mark));
+        let public_names: Vec<_> = read
+            .iter()
+            .filter(|name| is_marked(name))
+            .cloned()
+            .collect();
+        for name in &public_names {
+            read.retain(|pattern| pattern != name && Some(pattern) != name.mark().as_ref());
+        }
         Ok(Self {
             read,
             write,
             is_keyless,
+            public_names,
         })
+    }
+
+    /// Names the first few caches that are public now, as older versions know only rights by name. This version ignores
+    /// the names, so they give no right to a private cache that takes one later.
+    pub fn with_public_names(mut self, names: impl IntoIterator<Item = CachePattern>) -> Self {
+        if !self.read.iter().any(CachePattern::is_public) {
+            return self;
+        }
+        let free = Self::PATTERNS_MAX - self.read.len() - usize::from(self.is_keyless);
+        let is_needed = |name: &CachePattern| {
+            name.mark().is_some() && !self.read.iter().any(|wide| name.is_within(wide))
+        };
+        let needed = names.into_iter().filter(is_needed);
+        let mut names: Vec<_> = needed.take(PUBLIC_NAMES_MAX.min(free / 2)).collect();
+        names.sort_unstable();
+        names.dedup();
+        self.public_names = names;
+        self
     }
 
     /// The same scopes for a node that gets no signing key.
@@ -56,7 +86,7 @@ impl Scopes {
     /// **Errors**: the flag is encoded as a read pattern, and the limit on read patterns is reached.
     pub fn keyless(mut self) -> Result<Self, ScopesError> {
         self.read.push(CachePattern::no_key());
-        Self::new(self.read, self.write)
+        Ok(Self::new(self.read, self.write)?.with_public_names(self.public_names))
     }
 
     /// Whether the node gets no cache's signing key, so that other members have to sign the paths that it pushes.
@@ -68,8 +98,7 @@ impl Scopes {
     pub fn read_all() -> Self {
         Self {
             read: vec![CachePattern::any()],
-            write: Vec::new(),
-            is_keyless: false,
+            ..Self::default()
         }
     }
 
@@ -78,7 +107,7 @@ impl Scopes {
         Self {
             read: vec![CachePattern::any()],
             write: vec![CachePattern::any()],
-            is_keyless: false,
+            ..Self::default()
         }
     }
 
@@ -92,8 +121,9 @@ impl Scopes {
         &self.write
     }
 
-    pub fn may_read(&self, cache: &CacheName) -> bool {
-        self.read.iter().any(|pattern| pattern.matches(cache))
+    /// Whether the node may read a cache with this original name. Its writers may.
+    pub fn may_read(&self, cache: &CacheName, is_public: bool) -> bool {
+        self.may_decrypt(cache) || (is_public && self.read.iter().any(CachePattern::is_public))
     }
 
     pub fn may_write(&self, cache: &CacheName) -> bool {
@@ -111,7 +141,12 @@ impl Scopes {
 
     /// Whether the node may decrypt what is published about `cache` if that is private. Its writers need to as well.
     pub fn may_decrypt(&self, cache: &CacheName) -> bool {
-        self.may_read(cache) || self.may_write(cache)
+        self.read.iter().any(|pattern| pattern.matches(cache)) || self.may_write(cache)
+    }
+
+    /// Whether the node may read, write and sign for every cache, present or future.
+    pub fn covers_all(&self) -> bool {
+        !self.is_keyless && self.write.contains(&CachePattern::any())
     }
 
     /// Scopes that allow all that either allows. A right with too many patterns becomes `*`.
@@ -128,11 +163,13 @@ impl Scopes {
             all
         };
         let reads_max = Self::PATTERNS_MAX - usize::from(is_keyless);
-        Self {
+        let joined = Self {
             read: join(&self.read, &other.read, reads_max),
             write: join(&self.write, &other.write, Self::PATTERNS_MAX),
             is_keyless,
-        }
+            public_names: Vec::new(),
+        };
+        joined.with_public_names(other.public_names.clone())
     }
 
     /// Whether `outer` allows everything that these scopes allow.
@@ -147,6 +184,9 @@ impl Scopes {
             && !(outer.is_keyless && self.may_sign_any())
     }
 }
+
+/// Leaves room for other patterns, since a [`Scopes::union`] with too many becomes `*`.
+const PUBLIC_NAMES_MAX: usize = 4;
 
 #[derive(Serialize, Deserialize)]
 struct RawScopes {
@@ -169,8 +209,13 @@ impl From<Scopes> for RawScopes {
         let mut read = scopes.read;
         if scopes.is_keyless {
             read.push(CachePattern::no_key());
-            read.sort_unstable();
         }
+        for name in scopes.public_names {
+            read.extend(name.mark());
+            read.push(name);
+        }
+        read.sort_unstable();
+        read.dedup();
         Self {
             read,
             write: scopes.write,
@@ -186,12 +231,24 @@ impl From<Scopes> for RawScopes {
 pub struct CachePattern(Box<str>);
 
 impl CachePattern {
+    /// As a right to read, this stands for the public caches, later ones too. It matches no cache's name.
+    pub const PUBLIC: &str = "-public";
+
     pub fn any() -> Self {
         Self("*".into())
     }
 
     fn no_key() -> Self {
         Self("-no-key".into())
+    }
+
+    pub fn is_public(&self) -> bool {
+        self.as_str() == Self::PUBLIC
+    }
+
+    /// The pattern that marks this one as a public cache's name. `None` if that would be too long.
+    fn mark(&self) -> Option<Self> {
+        format!("--{self}").parse().ok()
     }
 
     pub fn as_str(&self) -> &str {
@@ -204,6 +261,9 @@ impl CachePattern {
 
     /// Whether `outer` matches every name that this pattern matches.
     pub fn is_within(&self, outer: &Self) -> bool {
+        if self.is_public() {
+            return outer.is_public() || *outer == Self::any();
+        }
         glob(outer.0.as_bytes(), self.0.as_bytes())
     }
 }
@@ -388,6 +448,27 @@ mod tests {
         let lists: (Vec<&str>, Vec<&str>) = postcard::from_bytes(&bytes).unwrap();
         assert_eq!(lists, (vec!["*", "-no-key"], vec!["*"]));
         assert_eq!(postcard::from_bytes(&bytes), Ok(keyless));
+    }
+
+    #[test]
+    fn the_right_to_public_caches_is_a_list_of_names_to_older_versions() {
+        let public = scopes(&["-public"], &["team"]).with_public_names([pattern("main")]);
+        let bytes = postcard::to_stdvec(&public).unwrap();
+        let lists: (Vec<&str>, Vec<&str>) = postcard::from_bytes(&bytes).unwrap();
+        assert_eq!(lists, (vec!["--main", "-public", "main"], vec!["team"]));
+        assert_eq!(postcard::from_bytes(&bytes).as_ref(), Ok(&public));
+        for (cache, is_public, expected) in [
+            ("main", true, true),
+            ("later", true, true),
+            ("team", false, true),
+            ("vault", false, false),
+            ("main", false, false),
+        ] {
+            let may_read = public.may_read(&cache.parse().unwrap(), is_public);
+            assert_eq!(may_read, expected, "{cache}");
+        }
+        assert!(public.is_within(&Scopes::all()));
+        assert!(!public.is_within(&scopes(&["*-public"], &["*"])));
     }
 
     #[test]

@@ -89,9 +89,9 @@ pub(crate) fn member_list(view: &DirectoryView) -> MemberList {
         } = directory.contact(node).cloned().unwrap_or_default();
         addresses.retain(|address| is_on_one_host || is_routed(address));
         let policy = directory.presence(node).map(|presence| presence.policy);
-        let has_own_rights = own
-            .as_ref()
-            .is_some_and(|own| own.scopes.is_within(&certificate.scopes));
+        let has_own_rights = own.as_ref().is_some_and(|own| {
+            certificate.scopes.covers_all() || own.scopes.is_within(&certificate.scopes)
+        });
         let member = ListedMember {
             is_temporary,
             addresses,

@@ -12,7 +12,7 @@ const TONES = { connected: "good", away: "away", banned: "error" };
 const withDetails = (text, ...details) => h("div", {}, text, ...details.map((it) => it && h("div", { class: "soft" }, it)));
 
 /** @param {string[]} patterns */
-const caches = (patterns) => (patterns.includes("*") ? "all" : patterns.join(", ") || "nothing");
+const caches = (patterns) => (patterns.includes("*") ? "all" : patterns.join(", ").replace(/^-public\b/, "public caches") || "nothing");
 
 /** @param {Peer} peer */
 function route(peer) {
@@ -130,12 +130,12 @@ async function tickets(program) {
 /** @param {About} about */
 function invitation(about) {
   const names = about.caches.map(({ name }) => name);
-  const [read, write] = [select(["all caches", ...names]), select(["no cache", ...names])];
+  const [read, write] = [select(["public caches", "all caches", ...names]), select(["no cache", ...names])];
   const result = h("div", { role: "status" });
   const invite = async () => {
     const terms = {
       role: "member",
-      read: [read.selectedIndex ? read.value : "*"],
+      read: [["-public", "*"][read.selectedIndex] ?? read.value],
       write: write.selectedIndex ? [write.value] : [],
       expires_seconds: 7 * 86400,
       uses: 1,

@@ -17,9 +17,9 @@ use attic_p2p::membership::ticket::{Ticket, TicketKind};
 use attic_p2p::record::Record;
 use tokio::time::{Instant, timeout};
 
-use crate::api::ErrorKind;
 use crate::api::admins::{MemberRightsChange, MemberRightsReply};
 use crate::api::failure::Failure;
+use crate::api::{ErrorKind, FIRST_CACHE};
 use crate::cluster::directory::events::ClusterEvent;
 use crate::cluster::membership::members::now;
 use crate::cluster::network::query::SecretText;
@@ -56,6 +56,7 @@ pub(crate) async fn set_rights(
             keyless::check_owns_nothing(cluster, member.node)?;
         }
     }
+    let scopes = scopes.with_public_names(public_names(cluster));
     let keys_to_rotate = if was_keyless {
         Vec::new()
     } else {
@@ -257,6 +258,28 @@ pub(crate) fn parse_scopes(read: &[String], write: &[String]) -> Result<Scopes, 
     Scopes::new(parse(read)?, parse(write)?).map_err(Failure::bad_request)
 }
 
+/// The original names of the cluster's public caches, with the first cache first.
+pub(crate) fn public_names(cluster: &Cluster) -> Vec<CachePattern> {
+    let mut names = Vec::new();
+    for cache in cluster.context.local.caches.shared() {
+        if cache.settings.public {
+            names.push(
+                cache
+                    .settings
+                    .founded_as
+                    .as_ref()
+                    .unwrap_or(&cache.name)
+                    .clone(),
+            );
+        }
+    }
+    names.sort_by_key(|name| name.as_str() != FIRST_CACHE);
+    names
+        .iter()
+        .filter_map(|name| name.as_str().parse().ok())
+        .collect()
+}
+
 /// The patterns that match no cache of the cluster, and so may be misspelt.
 fn unknown_caches(cluster: &Cluster, scopes: &Scopes) -> Vec<String> {
     let caches = cluster.view.caches().into_iter();
@@ -267,7 +290,9 @@ fn unknown_caches(cluster: &Cluster, scopes: &Scopes) -> Vec<String> {
     }
     let mut unknown = [scopes.read(), scopes.write()].concat();
     unknown.retain(|pattern| {
-        *pattern != CachePattern::any() && !names.iter().any(|name| pattern.matches(name))
+        *pattern != CachePattern::any()
+            && !pattern.is_public()
+            && !names.iter().any(|name| pattern.matches(name))
     });
     unknown.sort();
     unknown.dedup();

@@ -23,7 +23,7 @@ use crate::cluster::network::query::SecretText;
 use crate::cluster::network::request::RedeemTicket;
 use crate::service::cluster::Cluster;
 use crate::service::errors::ticket_failure;
-use crate::service::members::admins::{parse_scopes, require_admin, wait_until};
+use crate::service::members::admins::{parse_scopes, public_names, require_admin, wait_until};
 use crate::service::members::first_sync;
 use crate::service::members::membership::found_cluster;
 use crate::service::{Services, keyless};
@@ -57,7 +57,7 @@ pub(crate) async fn invite(
 
     let terms = InviteTerms {
         role: request.role.into(),
-        scopes,
+        scopes: scopes.with_public_names(public_names(&cluster)),
         not_after: now().plus(Duration::from_secs(request.expires_seconds).min(TICKET_AGE_MAX)),
     };
     wait_for_addresses(&cluster, services.local.config.cluster.listen).await;

@@ -110,8 +110,11 @@ fn invite_prints_only_the_ticket_and_gives_it_the_requested_terms() {
     for (line, messages, terms, seconds) in [
         (
             "invite",
-            ["a ticket for 1 member", "Reads: *; writes: nothing"],
-            json!(["member", ["*"], [], 1]),
+            [
+                "a ticket for 1 member",
+                "Reads: public caches; writes: nothing",
+            ],
+            json!(["member", ["-public"], [], 1]),
             WEEK,
         ),
         (
@@ -121,9 +124,15 @@ fn invite_prints_only_the_ticket_and_gives_it_the_requested_terms() {
             90 * 60,
         ),
         (
+            "invite --role keeper",
+            ["for 1 keeper", "Reads: *; writes: nothing"],
+            json!(["keeper", ["*"], [], 1]),
+            WEEK,
+        ),
+        (
             "invite --open",
             ["for any number of members", "like a password"],
-            json!(["member", ["*"], [], null]),
+            json!(["member", ["-public"], [], null]),
             WEEK,
         ),
     ] {

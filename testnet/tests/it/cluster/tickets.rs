@@ -6,6 +6,7 @@ use std::io::{self, Write};
 use std::time::{Duration, Instant};
 
 use testnet::cluster::ProcessCluster;
+use testnet::nix::random_path;
 use testnet::program::{start_reading, until};
 
 /// Asserts that node 1 cannot join with this ticket. Returns the error line.
@@ -19,6 +20,37 @@ fn assert_join_refused(cluster: &ProcessCluster, ticket: &str, hint: &str) -> St
     let first = joined.stderr.lines().next().unwrap_or_default();
     assert!(first.starts_with("error: "), "{joined}");
     first.to_owned()
+}
+
+#[test]
+fn a_plain_ticket_reads_the_public_caches_and_those_that_it_writes() {
+    let cluster = ProcessCluster::with_config(2, "[mesh]\ncopies = \"all\"");
+    let [admin, server] = [&cluster[0], &cluster[1]];
+    let ticket = admin.run_ok(&["invite", "--write", "team"]).stdout;
+    cluster.join(1, ticket.trim()).succeeds();
+    until("the server to be known as one", || {
+        cluster.peers(0).iter().any(|peer| peer.keeps_all)
+    });
+    let created = admin
+        .run_ok(&["cache", "create", "vault"])
+        .prints("may not read \"vault\"");
+    admin.run_ok(&["cache", "create", "team"]);
+    admin.run_ok(&["cache", "create", "later", "--public"]);
+    let readable = || -> Vec<String> {
+        let caches = server.view().caches.into_iter();
+        caches.map(|cache| cache.name.to_string()).collect()
+    };
+    until("the caches", || readable() == ["later", "main", "team"]);
+    let path = random_path("later-public", 1000);
+    admin.run_ok(&["push", "later", &path]);
+    until("the path", || server.narinfo("later", &path).status == 200);
+
+    let set = format!("member set {} --read='-public' --read=vault", server.id());
+    created.prints(&set);
+    admin.run_ok(&set.replace('\'', "").split(' ').collect::<Vec<_>>());
+    until("the private cache", || {
+        readable() == ["later", "main", "team", "vault"]
+    });
 }
 
 #[test]

@@ -124,7 +124,7 @@ impl DirectoryApplier {
             return Vec::new();
         };
         let mut caches = self.view.caches();
-        caches.retain(|(_, _, config)| me.scopes.may_decrypt(&config.genesis.name));
+        caches.retain(|(_, _, config)| me.scopes.may_read(&config.genesis.name, config.public));
         caches
     }
 

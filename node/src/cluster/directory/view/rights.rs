@@ -4,6 +4,7 @@
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::membership::scopes::{CachePattern, Scopes};
 use attic_p2p::membership::time::UnixTime;
+use attic_p2p::record::CacheConfig;
 use attic_store::CacheName;
 
 use crate::api::token::TokenId;
@@ -11,7 +12,9 @@ use crate::cluster::directory::view::DirectoryView;
 
 impl DirectoryView {
     pub(crate) fn may_read(&self, node: NodeId, cache: CacheId) -> bool {
-        self.has_right(node, cache, Scopes::may_decrypt)
+        self.has_right(node, cache, |scopes, config| {
+            scopes.may_read(&config.genesis.name, config.public)
+        })
     }
 
     /// Keeps only the nodes that may read the cache. It locks the directory once for all of them.
@@ -19,7 +22,7 @@ impl DirectoryView {
         let directory = self.directory();
         let config = directory.cache(cache);
         nodes.retain(|node| match (directory.scopes(*node), &config) {
-            (Some(scopes), Some(config)) => scopes.may_decrypt(&config.genesis.name),
+            (Some(scopes), Some(config)) => scopes.may_read(&config.genesis.name, config.public),
             _ => false,
         });
     }
@@ -40,7 +43,9 @@ impl DirectoryView {
     }
 
     pub(crate) fn may_write(&self, node: NodeId, cache: CacheId) -> bool {
-        self.has_right(node, cache, Scopes::may_write)
+        self.has_right(node, cache, |scopes, config| {
+            scopes.may_write(&config.genesis.name)
+        })
     }
 
     /// Returns whether a member may write a cache with this name, existing or not.
@@ -90,12 +95,12 @@ impl DirectoryView {
         &self,
         node: NodeId,
         cache: CacheId,
-        is_allowed: fn(&Scopes, &CacheName) -> bool,
+        is_allowed: fn(&Scopes, &CacheConfig) -> bool,
     ) -> bool {
         let directory = self.directory();
         let (Some(scopes), Some(config)) = (directory.scopes(node), directory.cache(cache)) else {
             return false;
         };
-        is_allowed(scopes, &config.genesis.name)
+        is_allowed(scopes, config)
     }
 }

@@ -59,7 +59,7 @@ fn a_newcomer_gets_the_paths_of_a_forgotten_job_but_not_its_log() {
     admin.crash_and_restart();
 
     let newcomer = start();
-    newcomer.run_ok(&["join", &admin.run_ok(&["invite"]).stdout]);
+    newcomer.run_ok(&["join", &admin.run_ok(&["invite", "--read=*"]).stdout]);
     for node in [&admin, &newcomer] {
         until("the private path to be listed", || {
             node.run(&["ls", "team"]).stdout.contains("-private")
