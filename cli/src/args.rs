@@ -382,7 +382,7 @@ pub(crate) struct StatusArgs {
 pub(crate) enum CacheCommand {
     /// Create a cache
     ///
-    /// Through a login it is private unless --public is given. Otherwise it is public unless --private is.
+    /// It is private unless --public is given.
     ///
     /// In a cluster the cache is shared unless --local is given. A private cache is shared only
     /// with members whose invitation grants read or write access; other members see neither its

@@ -73,7 +73,7 @@ pub struct ClusterInitReply {
 pub struct InviteRequest {
     /// The role that a node gets by joining with the ticket.
     pub role: Role,
-    /// Caches it may read, as name patterns with `*`; at most [`PATTERNS_MAX`].
+    /// Caches it may read, as name patterns with `*`, or `-public` for the public ones; at most [`PATTERNS_MAX`].
     pub read: Vec<String>,
     /// Caches it may write, likewise.
     pub write: Vec<String>,

@@ -54,7 +54,7 @@ fn a_build_that_it_did_not_see_is_warned_of_and_not_pushed() {
 #[test]
 fn an_interrupted_push_keeps_its_root_until_a_run_for_the_same_cache_has_pushed() {
     let node = TestNode::start();
-    node.run_ok(&["cache", "create", "other"]);
+    node.run_ok(&["cache", "create", "other", "--public"]);
     let script = format!(
         "kill -STOP {}; {}",
         node.pid().as_raw_nonzero(),

@@ -59,7 +59,7 @@ fn a_dry_run_explains_why_a_path_is_left_out() {
 fn the_filter_belongs_to_a_cache_and_can_be_ignored() {
     let (node, upstream) = skipping();
     let cli = node.cli();
-    cli.run_ok(&["cache", "create", "everything"]);
+    cli.run_ok(&["cache", "create", "everything", "--public"]);
     let path = signed("policy-ignored", &upstream);
     let paths = || {
         node.usage()

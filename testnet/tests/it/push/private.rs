@@ -115,7 +115,14 @@ fn a_push_to_a_public_cache_frees_a_path_and_its_signature_does_not() {
     let node = TestNode::start();
     create_team(&node);
     let key = NixKeyPair::generate("open-1");
-    node.run_ok(&["cache", "create", "open", "--key-file", &key.secret_file()]);
+    node.run_ok(&[
+        "cache",
+        "create",
+        "open",
+        "--public",
+        "--key-file",
+        &key.secret_file(),
+    ]);
     let (app, library) = app_and_library();
     NixClient::host().sign(&library, &key);
     node.run_ok(&["push", "team", &library]);

@@ -73,7 +73,7 @@ fn chunks_that_paths_share_are_sent_once_in_short_bodies() {
 fn chunks_of_another_cache_are_proven_instead_of_sent() {
     let store = HandWrittenStore::mixed();
     let node = TestNode::start();
-    node.run_ok(&["cache", "create", "other"]);
+    node.run_ok(&["cache", "create", "other", "--public"]);
     let first = store.start_push(node.cli(), "other", &store.paths, &[]);
     first.wait().succeeds();
     let proxy = FaultProxy::clean(node.address());

@@ -91,7 +91,14 @@ fn a_store_directory_in_the_settings_of_nix_is_found() {
     let path = added.stdout.trim();
     assert!(path.starts_with(&store), "{path}");
 
-    node.run_ok(&["cache", "create", "elsewhere", "--store-dir", &store]);
+    node.run_ok(&[
+        "cache",
+        "create",
+        "elsewhere",
+        "--public",
+        "--store-dir",
+        &store,
+    ]);
     run(&mut node.cli().command(&["push", "elsewhere", path]));
     node.run_ok(&["ls", "elsewhere"]).prints(base_name(path));
 }
