@@ -20,10 +20,10 @@ use self::program::{error_message, nix, nix_command, stdout_of};
 
 pub(crate) mod argument;
 pub mod build_log;
-pub(crate) mod build_time;
 pub(crate) mod built;
 pub(crate) mod daemon_proxy;
 mod database;
+pub(crate) mod hook_caller;
 pub(crate) mod installable;
 mod path_info;
 pub(crate) mod program;

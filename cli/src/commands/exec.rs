@@ -10,8 +10,6 @@ use std::os::unix::process::ExitStatusExt;
 use attic_node_core::auto_push::policy::attributes::PushTrigger;
 use tokio::process::Command;
 
-use self::private::BuildReserver;
-use self::watcher::ExecBuildWatcher;
 use crate::args::unattended::ExecArgs;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
@@ -19,15 +17,15 @@ use crate::format::count;
 use crate::nix::LocalStore;
 use crate::nix::built::StoreMark;
 use crate::sending::{is_cache_private, new_observer, print_nothing_built};
+use crate::steps::private_builds::reserver::BuildReserver;
+use crate::steps::watch_builds::ExecBuildWatcher;
+use crate::steps::watch_builds::dir::private_dir;
 use crate::ui::{Ui, unix_now};
 use crate::unattended::pusher::BatchPusher;
 use crate::unattended::run::{PerRunQueues, PushTimeLimits};
 use crate::unattended::worker::push_forever;
 
 mod child;
-mod dir;
-mod private;
-mod watcher;
 
 pub(super) async fn run(context: &Context, args: &ExecArgs) -> Result<()> {
     let ui = &context.ui;
@@ -42,7 +40,7 @@ pub(super) async fn run(context: &Context, args: &ExecArgs) -> Result<()> {
         Some(endpoint) => endpoint.to_string(),
         None => context.config()?.data_dir.display().to_string(),
     };
-    let runs = dir::private_dir(&store, |_| true)?.join("runs");
+    let runs = private_dir(&store, |_| true)?.join("runs");
     let store_dir = store.physical_dir.display().to_string();
     let (run, _lock) = PerRunQueues::begin(&runs, &[&node, args.cache.as_str(), &store_dir])?;
     let mut reserver = None;

@@ -28,7 +28,7 @@ use crate::format::chain;
 use crate::machine::hook::RESERVED_VARIABLE;
 use crate::nix::build_log::BuildLogs;
 use crate::nix::roots::{add_indirect_root, add_queue_root, ensure_link};
-use crate::nix::{LocalStore, build_time};
+use crate::nix::{LocalStore, hook_caller};
 use crate::queue::backlog::{QueueBatch, QueueEntry};
 use crate::queue::{PushQueue, QueueError, owner};
 use crate::ui::{Ui, unix_now};
@@ -283,7 +283,7 @@ fn built_paths() -> Result<QueueBatch, HookError> {
     let entry = QueueEntry {
         build_seconds: derivation
             .as_ref()
-            .and_then(|path| build_time::build_seconds(path, &logs)),
+            .and_then(|path| hook_caller::build_seconds(path, &logs)),
         derivation,
         ..QueueEntry::new(unix_now())
     };

@@ -10,6 +10,8 @@ use crate::nix::settings::NixSettings;
 use crate::steps::sharing::are_builds_shared;
 use crate::ui::Ui;
 
+pub(crate) mod reserver;
+
 /// The automatic push of all builds of this machine to another cache. The name of that cache may be unknown.
 pub(crate) struct AutoPushToOtherCache(Option<CacheName>);
 

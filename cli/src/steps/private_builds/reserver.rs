@@ -20,16 +20,16 @@ use crate::nix::settings::NixSettings;
 use crate::steps::private_builds::{AutoPushToOtherCache, warn_of_shared_builds};
 
 /// A task that tells the service's node which builds are reserved, so that the service does not push them.
-pub(super) struct BuildReserver {
+pub(crate) struct BuildReserver {
     /// Receives the derivation of each build that begins.
-    pub(super) begun: UnboundedSender<String>,
+    pub(crate) begun: UnboundedSender<String>,
     stop: oneshot::Sender<()>,
     task: JoinHandle<()>,
 }
 
 impl BuildReserver {
     /// Warns if the builds would still become public. Returns `None` if nothing else would push them.
-    pub(super) async fn start(context: &Context, cache: &CacheName) -> Option<Self> {
+    pub(crate) async fn start(context: &Context, cache: &CacheName) -> Option<Self> {
         warn_of_shared_builds(context, cache).await;
         let other = AutoPushToOtherCache::find(&NixSettings::of_user().unwrap_or_default(), cache)?;
         let mut reservations = PrivateBuildReservation {
@@ -50,7 +50,7 @@ impl BuildReserver {
         Some(Self { begun, stop, task })
     }
 
-    pub(super) async fn stop(self) {
+    pub(crate) async fn stop(self) {
         drop(self.stop);
         // The task only sends, and warns by itself.
         let _ = self.task.await;

@@ -19,19 +19,19 @@ use crate::files::is_foreign_to_root;
 use crate::nix::LocalStore;
 use crate::unattended::run::state_home;
 
-pub(super) struct HookOrSocketDir {
-    pub(super) dir: PathBuf,
+pub(crate) struct HookOrSocketDir {
+    pub(crate) dir: PathBuf,
     /// A lock on the directory, which keeps another `exec` from cleaning it up.
     lock: File,
 }
 
 impl HookOrSocketDir {
-    pub(super) fn for_socket(store: &LocalStore) -> Result<Self> {
+    pub(crate) fn for_socket(store: &LocalStore) -> Result<Self> {
         let is_short = |dir: &Path| dir.as_os_str().len() <= SOCKET_DIR_LEN_MAX;
         Self::create_in(&private_dir(store, is_short)?)
     }
 
-    pub(super) fn for_hook(store: &LocalStore) -> Result<Self> {
+    pub(crate) fn for_hook(store: &LocalStore) -> Result<Self> {
         // The script's path must be a valid value in nix.conf syntax, and the script must be able to run.
         let suits = |dir: &Path| dir.to_str().is_some_and(is_value) && may_execute_in(dir);
         Self::create_in(&private_dir(store, suits)?)
@@ -54,7 +54,7 @@ impl HookOrSocketDir {
     }
 
     /// Removes this directory and those of earlier runs, unless a process still needs them.
-    pub(super) fn clean_up(self) {
+    pub(crate) fn clean_up(self) {
         // Release the lock, so that the loop below sees this directory as free.
         // Closing is not enough: a child that another thread is starting has a copy of the descriptor.
         let _ = self.lock.unlock();
@@ -77,7 +77,7 @@ impl HookOrSocketDir {
 }
 
 /// Returns the first of this user's state directories that is suitable, and that nobody else can enter.
-pub(super) fn private_dir(store: &LocalStore, suits: impl Fn(&Path) -> bool) -> Result<PathBuf> {
+pub(crate) fn private_dir(store: &LocalStore, suits: impl Fn(&Path) -> bool) -> Result<PathBuf> {
     let name = format!("attic-node-{}", geteuid().as_raw());
     let others = [Path::new("/tmp").join(&name), store.state_dir.join(&name)];
     let mut candidates = state_home().into_iter().chain(others);

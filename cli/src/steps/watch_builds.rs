@@ -18,7 +18,7 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::timeout;
 
-use super::dir::HookOrSocketDir;
+use self::dir::HookOrSocketDir;
 use crate::exit::{CliError, Result};
 use crate::files;
 use crate::format::chain;
@@ -32,7 +32,9 @@ use crate::ui::{Ui, unix_now};
 use crate::unattended::job::dir::JobDir;
 use crate::unattended::run::PerRunQueues;
 
-pub(super) struct ExecBuildWatcher {
+pub(crate) mod dir;
+
+pub(crate) struct ExecBuildWatcher {
     exec_dir: HookOrSocketDir,
     method: WatchMethod,
 }
@@ -55,7 +57,7 @@ enum WatchMethod {
 impl ExecBuildWatcher {
     /// Sets up `command` for watching. `begun` is given for a private cache, and receives each derivation that starts
     /// to build, so that the caller can keep the machine's service from pushing it.
-    pub(super) fn start(
+    pub(crate) fn start(
         ui: &Ui,
         command: &mut Command,
         store: &LocalStore,
@@ -114,7 +116,7 @@ impl ExecBuildWatcher {
     /// Stops watching. From now on, Nix works for the command's remaining processes as it does without `exec`.
     ///
     /// **Errors**: a build may not have been queued.
-    pub(super) async fn stop(self) -> Result<()> {
+    pub(crate) async fn stop(self) -> Result<()> {
         let mut is_complete = true;
         let replaced = match self.method {
             WatchMethod::Hook { later_script } => {
