@@ -97,6 +97,8 @@ impl Closure {
 pub struct LocalStore {
     /// The options that select this store in Nix commands.
     options: Vec<OsString>,
+    /// Variables for the Nix commands that may build.
+    pub(crate) build_env: Vec<(&'static str, OsString)>,
     /// False for a binary cache or another machine's store, which Nix may be told to use instead.
     pub(crate) is_local: bool,
     pub(crate) store_dir: StoreDir,
@@ -151,6 +153,10 @@ impl NixStoreReader for LocalStore {
 
     fn location(&self, path: &StorePath) -> PathBuf {
         Self::location(self, path)
+    }
+
+    fn log_dir(&self) -> PathBuf {
+        self.log_dir.clone()
     }
 
     fn referrers(&self, paths: &BTreeSet<StorePath>) -> Result<BTreeSet<StorePath>, NixError> {

@@ -1,6 +1,6 @@
-//! The options `--exclude`, `--size-max` and `--packages-only`, which leave paths out of a push. [`PathFilter`] applies
-//! the first two. The last one sends only downloads, packages and their references, since other builds, such as
-//! dotfiles or the variables of a development shell, may contain secrets.
+//! The options that choose what a push sends. [`PathFilter`] applies `--exclude` and `--size-max`. `--packages-only` sends
+//! only packages and their references, since other builds, such as dotfiles or the variables of a development shell,
+//! may contain secrets. So may a build log, such as the token in a download's URL.
 
 use attic_node_core::api::name_pattern::{NamePattern, RegexLikePattern};
 use attic_node_core::api::path_filter::{FilterMatch, PathExclusion, PathFilter};
@@ -22,30 +22,23 @@ pub(crate) struct FilterArgs {
     /// Do not push paths whose uncompressed NAR is larger, such as 2GiB, nor those that refer to them
     #[arg(long, value_name = "SIZE", value_parser = parse_size_max)]
     pub(crate) size_max: Option<u64>,
-    /// From [`PackagesOnlyArgs`].
-    #[arg(skip)]
-    #[serde(skip)]
-    pub(crate) packages_only: bool,
+    /// Also push the build logs, with any secret that a build has printed [default: false]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true", require_equals = true)]
+    #[serde(default)]
+    pub(crate) logs: Option<bool>,
 }
 
 /// For the commands that push whatever a machine builds.
 #[derive(Args, Clone, Copy, Debug)]
 pub(crate) struct PackagesOnlyArgs {
-    /// Publish only builds from a `src`, the files that builds download, and whatever those refer to,
-    /// with any secret in them. Dotfiles, systems, images and build logs stay on this machine
+    /// Publish only builds from a `src`, and whatever those refer to. With false, which suits only a
+    /// dedicated builder, dotfiles, systems, images and downloads are published too [default: true]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true", require_equals = true)]
     pub(crate) packages_only: Option<bool>,
 }
 
-impl PackagesOnlyArgs {
-    /// Leaves the filter as it is unless the option was given.
-    pub(crate) fn apply(self, filter: &mut FilterArgs) {
-        filter.packages_only = self.packages_only.unwrap_or(filter.packages_only);
-    }
-}
-
 impl FilterArgs {
-    /// Whether no path is left out by name or size. `--packages-only` does not count, since it is applied elsewhere.
+    /// Whether no path is left out by name or size.
     pub(crate) fn is_empty(&self) -> bool {
         self.exclude.is_empty() && self.size_max.is_none()
     }
@@ -62,17 +55,23 @@ impl FilterArgs {
         self.exclude.iter().filter_map(NamePattern::regex_like)
     }
 
-    /// Takes each option that was not given from `earlier`.
+    /// Adds the names that `earlier` excludes, and takes each other option that was not given from there.
     pub(crate) fn or(&self, earlier: &Self) -> Self {
-        let exclude = if self.exclude.is_empty() {
-            &earlier.exclude
-        } else {
-            &self.exclude
-        };
-        Self {
-            exclude: exclude.clone(),
+        let mut merged = Self {
+            exclude: earlier.exclude.clone(),
             size_max: self.size_max.or(earlier.size_max),
-            packages_only: self.packages_only || earlier.packages_only,
+            logs: self.logs.or(earlier.logs),
+        };
+        merged.add_names(self.exclude.iter().map(ToString::to_string));
+        merged
+    }
+
+    /// Also excludes these patterns, such as those of `nix-store.exclude`.
+    pub(crate) fn add_names(&mut self, patterns: impl IntoIterator<Item = String>) {
+        for pattern in patterns.into_iter().flat_map(NamePattern::try_from) {
+            if !self.exclude.contains(&pattern) {
+                self.exclude.push(pattern);
+            }
         }
     }
 
@@ -85,7 +84,9 @@ impl FilterArgs {
         if let Some(size) = self.size_max {
             words.push(format!("{SIZE_MAX}{}", exact_size(size)));
         }
-        words.extend(self.packages_only.then(|| PACKAGES_ONLY.to_owned()));
+        if self.logs == Some(true) {
+            words.push(LOGS.to_owned());
+        }
         words
     }
 
@@ -106,8 +107,8 @@ impl FilterArgs {
                 filter.exclude.extend(pattern.parse::<NamePattern>().ok());
             } else if let Some(size) = word.strip_prefix(SIZE_MAX) {
                 filter.size_max = parse_size_max(size).ok();
-            } else if word == PACKAGES_ONLY {
-                filter.packages_only = true;
+            } else if word == LOGS {
+                filter.logs = Some(true);
             }
         }
         filter
@@ -166,5 +167,5 @@ const UNITS: [(&str, u64); 4] = [
     ("MB", 1_000_000),
 ];
 const EXCLUDE: &str = "--exclude=";
-const PACKAGES_ONLY: &str = "--packages-only";
+const LOGS: &str = "--logs";
 const SIZE_MAX: &str = "--size-max=";

@@ -135,13 +135,15 @@ pub enum PushError {
 pub struct PlannedPush {
     pub(crate) client: Client,
     pub(crate) cache: CacheName,
-    reply: PushPlanReply,
+    pub(crate) reply: PushPlanReply,
     params: ChunkerParams,
     paths: Vec<PlannedPushPath>,
     /// The paths that [`PlanOptions::skip_removed`] has left out. They are not in `paths`.
     pub(crate) removed: Vec<LocalPath>,
     /// The paths that a [`PathFilter`] has left out, with reasons. They are not in `paths` either.
     pub(crate) excluded: Vec<(PathInfo, String)>,
+    /// The paths that must not be sent unless the user names them, with reasons. They are not in `paths` either.
+    pub(crate) held_back: Vec<(StorePath, String)>,
     /// Replaces the local store as the source of NARs. An unreadable NAR then fails only its own
     /// path, and no logs or debug information are sent.
     pub(crate) nars: Option<Arc<dyn NarSource>>,
@@ -201,6 +203,7 @@ impl PlannedPush {
             paths,
             removed,
             excluded: Vec::new(),
+            held_back: Vec::new(),
             nars: None,
             failed_earlier: BTreeSet::new(),
         };
@@ -251,6 +254,15 @@ impl PlannedPush {
         plan.paths.retain(|planned| keeps(&planned.path, &reasons));
         plan.excluded = excluded;
         Ok(plan)
+    }
+
+    /// Takes the paths that are now `excluded` or `held_back` out of the plan.
+    pub(crate) fn drop_unsent(&mut self) {
+        let excluded = self.excluded.iter().map(|(info, _)| &info.path);
+        let held_back = self.held_back.iter().map(|(path, _)| path);
+        let unsent: BTreeSet<&StorePath> = excluded.chain(held_back).collect();
+        self.paths
+            .retain(|planned| !unsent.contains(&planned.path.info.path));
     }
 
     /// Returns the paths of private caches that this push makes public. The node says if there can be any.

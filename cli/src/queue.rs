@@ -9,6 +9,7 @@
 //! target         the cache and the filter of the last worker, for `status`
 //! roots/         links that keep paths from Nix's collector; running workers share a lock on it
 //! reservations/  the builds that a running `attic-node exec` pushes itself, so that workers skip them
+//! fetched/       the inputs that Nix has fetched from a cache that may be private
 //! dropped/       counts of the paths that were never pushed
 //! ```
 //!
@@ -29,7 +30,7 @@ use std::time::Duration;
 use attic_node_core::api::path_filter::QueuePushTarget;
 pub(crate) use attic_node_core::auto_push::queue::INCOMING_FILE;
 use attic_node_core::auto_push::queue::dropped::{self, BuildDropCause};
-use attic_node_core::auto_push::queue::kept_local;
+use attic_node_core::auto_push::queue::kept_local::{self, KeptBuild};
 use attic_node_core::auto_push::queue::{
     LOCK_FILE, PENDING_FILE, QueueRecord, RECORD_FILES, TAKEN_FILE, TARGET_FILE, visit_records,
 };
@@ -160,9 +161,9 @@ impl PushQueue {
         let _ = dropped::add_reserved(&self.dir, build);
     }
 
-    /// Records, for `status`, the builds that `--packages-only` keeps on this machine. A failure is ignored.
-    pub(crate) fn record_kept_local<'a>(&self, builds: impl Iterator<Item = &'a StorePath>) {
-        let builds: Vec<&StorePath> = builds.collect();
+    /// Records, for `status`, the builds that stay on this machine. A failure is ignored.
+    pub(crate) fn record_kept_local<'a>(&self, builds: impl Iterator<Item = &'a KeptBuild>) {
+        let builds: Vec<&KeptBuild> = builds.collect();
         let _ = kept_local::add(&self.dir, &builds, unix_now());
     }
 

@@ -41,11 +41,15 @@ impl CommonPushArgs {
         }
     }
 
+    pub(crate) fn sends_logs(&self) -> bool {
+        self.filter.logs == Some(true) && !self.no_logs
+    }
+
     pub(crate) fn upload_options(&self, store: &LocalStore) -> UploadOptions {
         UploadOptions {
             jobs: self.jobs,
             compress_threads: self.compress_threads,
-            logs: (!self.no_logs).then(|| BuildLogs::at(&store.log_dir)),
+            logs: self.sends_logs().then(|| BuildLogs::at(&store.log_dir)),
             state_dir: Some(store.state_dir.clone()),
             build_seconds: BTreeMap::new(),
         }

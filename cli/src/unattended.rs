@@ -4,14 +4,13 @@
 //! early. They may miss builds, so Nix's database is searched for the rest when a run ends.
 
 mod burst; // Gathers builds that end in quick succession into one push.
-mod evaluation;
-mod evaluator; // Decides which paths of a batch may be sent, so that nothing private is published.
+pub(crate) mod evaluation;
+pub(crate) mod evaluator; // Decides which paths of a batch may be sent, so that nothing private is published.
 pub(crate) mod job;
 mod process;
 pub(crate) mod pusher;
 pub(crate) mod run; // The files of a run, and its last pushes.
 pub(crate) mod runner; // Identifies a CI job from its environment variables.
-mod substituters; // Checks whether a public cache has a path that seems private.
 pub(crate) mod unhooked; // Finds the builds that the hook has missed.
 pub(crate) mod watch;
 pub(crate) mod worker;

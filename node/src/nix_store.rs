@@ -16,7 +16,7 @@ use parking_lot::{Mutex, RwLock};
 
 use crate::api::diagnosis::PathOfferStatus;
 use crate::api::sharing::{ShareState, StoreOfferStatus};
-use crate::auto_push::policy::local_builds::{BuildEvaluator, DeliveryRoute};
+use crate::auto_push::policy::local_builds::{DeliveryRoute, queue_target};
 use crate::auto_push::policy::rules::PushAction;
 use crate::caches::audience::Audience;
 use crate::caches::privacy::{PrivacyChecker, PrivacySnapshot};
@@ -205,13 +205,8 @@ impl LocalNixStore {
             is_ultimate: true,
             at: None,
         };
-        let evaluator = BuildEvaluator {
-            privacy: &self.privacy.now(),
-            queue: &self.builds.queue,
-            packages_only: self.is_packages_only(),
-            cache,
-            route,
-        };
+        let privacy = self.privacy.now();
+        let evaluator = self.builds.evaluator(&privacy, cache, route);
         let decision = evaluator.evaluate(&self.catalog, ValidPath { info, registration });
         Some(decision.ok()?.action)
     }
@@ -404,7 +399,7 @@ impl LocalNixStore {
         is_complete.then_some(closure)
     }
 
-    /// Whether the machine publishes only packages. Blocks on the disk.
+    /// Whether the machine publishes only packages, if it publishes builds at all. Blocks on the disk.
     pub(crate) fn is_packages_only(&self) -> bool {
         self.builds.is_packages_only()
     }
@@ -440,7 +435,12 @@ impl LocalNixStore {
         if shares_builds && used.iter().all(|cache| cache.name != *name) {
             used.extend(caches.find(name.as_str()));
         }
-        OfferRules::new(&self.config, shares_builds, &used, unix_now())
+        let mut config = self.config.clone();
+        if let Some(target) = queue_target(&self.builds.queue) {
+            let patterns = target.filter.exclude.iter();
+            config.exclude.extend(patterns.map(ToString::to_string));
+        }
+        OfferRules::new(config, shares_builds, &used, unix_now())
     }
 }
 
@@ -462,7 +462,7 @@ pub fn preview(
 ) -> io::Result<BTreeSet<StorePath>> {
     let builds = SharedBuildFilter::new(config, packages_only);
     let config = &config.nix_store;
-    let mut rules = OfferRules::new(config, with_builds, [], unix_now());
+    let mut rules = OfferRules::new(config.clone(), with_builds, [], unix_now());
     rules.local_builds = with_builds.then_some(OfferScope::AllMembers);
     list_offered_paths(
         &ValidPathCatalog::new(&config.root),

@@ -84,6 +84,7 @@ pub mod placement; // Selects nodes by rendezvous hashing.
 pub mod private;
 pub mod progress; // Decides when a link has stalled.
 pub mod provider;
+pub mod quarantine; // Tells banned contents from suspect ones.
 mod raw_record;
 pub mod reconcile;
 pub mod record;

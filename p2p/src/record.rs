@@ -168,8 +168,8 @@ pub struct TombstoneRecord {
     /// The time of the removal, or of the latest push known to its author if that is later.
     pub at: UnixTime,
     pub paths: Vec<StorePathHash>,
-    /// The path versions that a quarantine covers, as far as its author knew them. On the wire they follow the other
-    /// fields, so older programs ignore them.
+    /// The path versions that a quarantine covers, as far as its author knew them, and the
+    /// [marks](crate::quarantine) of those that may be built again. On the wire they follow the other fields.
     #[serde(skip)]
     pub versions: Vec<(StorePathHash, NarTag)>,
 }

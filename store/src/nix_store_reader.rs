@@ -35,6 +35,9 @@ pub trait NixStoreReader {
     /// Where a path's files are in the file system.
     fn location(&self, path: &StorePath) -> PathBuf;
 
+    /// Where Nix keeps the logs of builds.
+    fn log_dir(&self) -> PathBuf;
+
     /// The valid paths that refer to one of these.
     fn referrers(&self, paths: &BTreeSet<StorePath>) -> Result<BTreeSet<StorePath>, Self::Error>;
 

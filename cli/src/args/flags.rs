@@ -26,8 +26,8 @@ pub(crate) struct CommonPushArgs {
     /// processor]
     #[arg(long, value_name = "N", value_parser = parse_positive)]
     pub(crate) compress_threads: Option<NonZeroUsize>,
-    /// Do not push the build logs of the paths
-    #[arg(long)]
+    /// Do not push build logs: the opposite of --logs
+    #[arg(long, overrides_with = "logs")]
     pub(crate) no_logs: bool,
     /// Push from a different Nix store: a chroot store directory or a URL, as for `nix --store`
     #[arg(long, value_name = "ROOT", value_parser = file_or_url_parser())]

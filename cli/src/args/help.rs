@@ -108,7 +108,7 @@ const GROUPS: &[(&str, &[HelpEntry])] = &[
     ("Set up and check this machine", &[
         HelpEntry { subcommand: "install", page: "guides/install.md", examples: &[
             "sudo attic-node install TICKET",
-            "sudo attic-node install TICKET --push main --packages-only",
+            "sudo attic-node install TICKET --push main",
             "sudo attic-node install --no-push",
         ] },
         HelpEntry { subcommand: "status", page: "operations/monitoring.md", examples: &[

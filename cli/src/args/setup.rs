@@ -13,13 +13,14 @@ use crate::args::share::ShareConsentArgs;
 use crate::path_filter::{FilterArgs, PackagesOnlyArgs};
 
 #[derive(Args, Debug)]
-#[command(group(ArgGroup::new("filter").args(["exclude", "size_max"]).multiple(true).requires("push")))]
+#[command(group(ArgGroup::new("filter").args(["size_max", "logs"]).multiple(true).requires("push")))]
+#[command(mut_arg("exclude", |arg| arg.help(EXCLUDE_HELP)))]
 pub(crate) struct InstallArgs {
     /// A ticket from `invite`, or a file with it; `-` reads it from standard input
     pub(crate) ticket: Vec<String>,
     #[command(flatten)]
     pub(crate) share: ShareConsentArgs,
-    /// Push all that Nix builds here to this cache, except shells, until --no-push
+    /// Push the packages that Nix builds here to this cache, until --no-push
     #[arg(long, value_name = "CACHE")]
     pub(crate) push: Option<CacheName>,
     #[command(flatten)]
@@ -118,3 +119,6 @@ fn parse_size_cap_text(text: &str) -> Result<String, String> {
     size_cap(text).map_err(|_| usage.to_owned())?;
     Ok(text.trim().to_owned())
 }
+
+const EXCLUDE_HELP: &str = "Neither push nor share paths of this name; the name has no hash, and `*` stands for any \
+    characters. Adds to nix-store.exclude (repeatable)";

@@ -34,7 +34,8 @@ pub(crate) enum CiCommand {
     /// Actions, or a token in ATTIC_NODE_ID_TOKEN. A ticket or an identity token of `-` is read from
     /// standard input, which keeps it out of sudo's log.
     ///
-    /// All that is built on the machine is pushed, also by other users: on a shared runner, use `exec`.
+    /// The job's builds are those of root and of the user who runs this. Of other users' builds, only
+    /// packages are pushed.
     Start(CiStartArgs),
     /// Push the remaining builds, leave the cluster, and undo `ci start`
     ///
@@ -141,7 +142,7 @@ pub(crate) enum QueueCommand {
     List {
         #[command(flatten)]
         queue: QueueDirArgs,
-        /// List only the builds of the last week that --packages-only has left out
+        /// List only the builds of the last week that have stayed
         #[arg(long)]
         stayed: bool,
         #[command(flatten)]

@@ -42,7 +42,6 @@ use attic_node_core::api::{
     PrivatePathsQuery, PrivatePathsReply, PushPlanReply, RemoveReply, RemoveRequest, RevokeReply,
     UsageReply, UsedPathsRequest, VerifyReply, VerifyRequest,
 };
-use attic_store::PublicKey;
 use attic_store::cache_name::CacheName;
 use attic_store::hash::ChunkId;
 use attic_store::store_path::{StorePath, StorePathHash};
@@ -353,13 +352,7 @@ impl Client {
         self.call(call).await.map(drop)
     }
 
-    /// Tells this machine's node the keys of a private cache, so that it treats the paths that they sign as private.
-    pub(crate) async fn remember_private_keys(&self, keys: &[PublicKey]) -> Result<()> {
-        let call = ApiRequest::post("nix-store/private-keys", &keys).fail_fast();
-        self.call(call).await.map(drop)
-    }
-
-    /// The builds of the last week that `--packages-only` has left out, and that no push has sent since.
+    /// The builds of the last week that automatic pushes have left out, and that no push has sent since.
     pub(crate) async fn stayed_builds(&self) -> Result<BTreeSet<StorePathHash>> {
         self.get("queue/stayed").await?.json()
     }

@@ -63,15 +63,15 @@ async fn run_and_push(
     let ui = &context.ui;
     let store = pusher.evaluator.store.clone();
     run.save_filter(&args.send.filter)?;
-    pusher.excluded = Some(run.excluded.clone());
+    run.attach(pusher);
     run.inherit_leftovers(ui, pusher).await?;
     let started = unix_now();
     // This position in Nix's database lets `warn_of_unseen` find later builds. An error only disables that warning.
     let mark = store.mark().ok();
     let mut command = Command::new(&args.command[0]);
     command.args(&args.command[1..]);
-    let begun = reserver.as_ref().map(|reserver| reserver.begun.clone());
-    let watcher = ExecBuildWatcher::start(ui, &mut command, &store, run, begun)?;
+    let watcher = ExecBuildWatcher::start(ui, &store, run, reserver.as_ref())?;
+    command.envs(watcher.env.clone());
     let pushing = async {
         // Paths that stay queued are tried again, and reported, when the command has exited.
         let _ = push_forever(context, &run.queue, pusher, async || {}).await;
@@ -89,9 +89,7 @@ async fn run_and_push(
     let status = status?;
     let has_missed = mark.is_some_and(|mark| warn_of_unseen(ui, run, &store, mark));
     if has_missed && has_reserved {
-        ui.warn(
-            "this machine's service may push those builds to its own cache, which may be public",
-        );
+        ui.warn("this machine may push or share those builds through a public cache");
     }
     let limits = PushTimeLimits::from_now(None);
     let pushed = run.push_remaining(ui, pusher, started, limits).await;

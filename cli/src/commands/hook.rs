@@ -119,8 +119,15 @@ enum HookError {
 }
 
 fn queue_built_paths(context: &Context, args: &PostBuildHookArgs) -> Result<(), HookError> {
-    let batch = built_paths()?;
+    let mut batch = built_paths()?;
     let queue = PushQueue::new(context.queue_dir(&args.queue)?);
+    if let Some(job_user) = PerRunQueues::at(queue.dir()).user()
+        && hook_caller::client_user().is_some_and(|user| ![0, job_user].contains(&user))
+    {
+        for entry in batch.values_mut() {
+            entry.is_of_other_user = true;
+        }
+    }
     let store = LocalStore::assumed();
     as_owner(&queue, || match args.gcroots {
         Some(_) => add_to_run(&queue, &batch, &args.reservations),

@@ -10,7 +10,6 @@ use std::time::{Duration, Instant};
 use attic_node_core::api::cluster::ticket_cluster;
 use attic_node_core::api::sharing::ShareState;
 use attic_node_core::api::{JoinRequest, advice};
-use attic_node_core::auto_push::policy::local_builds::queue_target;
 use attic_node_core::config::data_dir::DataDir;
 use attic_node_core::sys::service_manager::is_launchd;
 use tokio::time::sleep;
@@ -40,10 +39,11 @@ use crate::nix::NixError;
 use crate::nix::program::NixRunError;
 use crate::nix::settings::NixSettings;
 use crate::nix_conf::Substituter;
+use crate::path_filter::FilterArgs;
 use crate::queue::PushQueue;
 use crate::sending::check_cache;
 use crate::shell::quote_path;
-use crate::steps::{build_once, joining, private_keys, pushing, sharing};
+use crate::steps::{build_once, joining, pushing, sharing};
 use crate::ui::Ui;
 
 mod questions;
@@ -112,10 +112,10 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
         Err(_) if changes.dry_run => add_placeholder(&mut desired, &client),
         Err(error) => return Err(error),
     }
+    set_packages_only(&mut desired, args);
     if may_push.is_ok() {
         set_pushing(&mut desired, args, other_hook.is_some());
     }
-    set_packages_only(&mut desired, args);
     if let Some(build_hook) = build_hook {
         desired.build_hook = build_hook;
     }
@@ -129,7 +129,7 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
     }
     if changes.dry_run {
         applied?;
-        return sharing::preview(&service, share, desired.packages_only);
+        return sharing::preview(&service, share, desired.packages_only, &args.filter);
     }
 
     // Errors of applying, pushing and sharing are returned only now, so that none keeps the others from being done.
@@ -147,9 +147,6 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
         allowed_users::confirm()?;
     }
     explain_what_leaves(ui, &client, args, share, &desired).await;
-    if args.push.is_some() {
-        private_keys::warn_of_unrecorded(ui, &client, &desired);
-    }
     warn_of_tenant(ui, &client, &desired).await;
     if let Some(other) = other_hook
         && !other.is_chained
@@ -189,12 +186,18 @@ async fn start_service(
     desired.has_upstream = is_offline;
     desired.copies.clone_from(&args.copies);
     desired.size_cap.clone_from(&args.size_cap);
+    desired.exclude = args
+        .filter
+        .exclude
+        .iter()
+        .map(ToString::to_string)
+        .collect();
     desired.service = Some(ServiceGoal::Running);
     // A stopped push service starts with the node and sends its queue, so `--no-push` or a new filter must apply now.
     if args.no_push && !dry_run {
         desired.pusher = None;
     } else if args.push == desired.pusher && !dry_run {
-        desired.push_filter = args.filter.or(&desired.push_filter);
+        set_push_options(&mut desired, args);
     }
     if !dry_run {
         set_packages_only(&mut desired, args);
@@ -249,14 +252,8 @@ fn set_pushing(desired: &mut MachineSetup, args: &InstallArgs, has_other_hook: b
     }
     let mut script = hook::script(service::program().as_ref(), &service::queue());
     if let Some(cache) = &args.push {
-        if desired.pusher.is_none()
-            && let Some(earlier) = queue_target(&service::queue())
-        {
-            // Builds may still be queued from before `--no-push`, so the `--packages-only` of that time stays in force.
-            desired.push_filter.packages_only = earlier.packages_only;
-        }
         desired.pusher = Some(cache.clone());
-        desired.push_filter = args.filter.or(&desired.push_filter);
+        set_push_options(desired, args);
         // A script that the operator has set up with `queue hook` is replaced by the service's own.
         desired.queue_hook = None;
     } else if !desired.push_hook.is_desired() {
@@ -272,11 +269,22 @@ fn set_pushing(desired: &mut MachineSetup, args: &InstallArgs, has_other_hook: b
     };
 }
 
+/// Excluded names go into the configuration instead, where they also hold for a shared store and outlast `--no-push`.
+fn set_push_options(desired: &mut MachineSetup, args: &InstallArgs) {
+    let earlier = &desired.push_filter;
+    desired.push_filter = FilterArgs {
+        exclude: earlier.exclude.clone(),
+        size_max: args.filter.size_max.or(earlier.size_max),
+        logs: args.filter.logs.or(earlier.logs).filter(|is_on| *is_on),
+    };
+}
+
+/// A machine that begins to push gets the default as its choice. One that has pushed all its builds without a choice
+/// gets none, so that `status` goes on saying what stays now.
 fn set_packages_only(desired: &mut MachineSetup, args: &InstallArgs) {
-    desired.packages_only = args.packages.packages_only.or(desired.packages_only);
-    if let Some(is_on) = desired.packages_only {
-        desired.push_filter.packages_only = is_on;
-    }
+    let default = (args.push.is_some() && desired.pusher.is_none()).then_some(true);
+    let chosen = args.packages.packages_only.or(desired.packages_only);
+    desired.packages_only = chosen.or(default);
 }
 
 async fn will_share(client: &Client, share: ShareConsentArgs) -> bool {
@@ -372,20 +380,15 @@ async fn explain_what_leaves(
         || args.packages.packages_only.is_some()
         || share.should_share_store() == Some(true);
     let status = client.sharing().await.unwrap_or_default();
-    let packages_only = if setup.pusher.is_some() {
-        Some(setup.push_filter.packages_only)
-    } else {
-        sharing::are_builds_shared(&status.offer).then_some(status.offer.packages_only)
-    };
-    match packages_only {
-        Some(true) if is_changed => ui.note(advice::WHAT_LEAVES),
-        Some(false) if is_changed => pushing::warn_of_configurations(ui),
-        Some(_) | None => {}
+    if setup.pusher.is_none() && !sharing::are_builds_shared(&status.offer) {
+        return;
     }
-    if setup.pusher.is_some() && !setup.push_filter.is_empty() {
-        let options = setup.push_filter.to_words().join(" ");
-        ui.note(format_args!("Builds are pushed with {options}"));
-        ui.note("Names and sizes do not limit a shared Nix store; `nix-store.exclude` does.");
+    if is_changed && status.offer.packages_only {
+        ui.note(advice::WHAT_LEAVES);
+    }
+    let options = push_filter().to_words().join(" ");
+    if !options.is_empty() {
+        ui.note(format_args!("Builds are published with {options}"));
     }
 }
 
@@ -500,6 +503,9 @@ fn print_module(ui: &Ui, args: &InstallArgs) -> Result<()> {
     }
     if let Some(size) = args.filter.size_max {
         lines.push(format!("pushSizeMax = {size};"));
+    }
+    if let Some(is_on) = args.filter.logs {
+        lines.push(format!("logs = {is_on};"));
     }
     if args.no_push {
         lines.push("push = null;".to_owned());

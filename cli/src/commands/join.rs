@@ -16,6 +16,7 @@ use crate::exit::{CliError, Result};
 use crate::input::ticket;
 use crate::machine::refresh;
 use crate::nix_conf::Substituter;
+use crate::path_filter::FilterArgs;
 use crate::running_node::RunningNode;
 use crate::show::cluster::show_port;
 use crate::steps::joining::{JoinOutcome, join, show_joined, watch_peers};
@@ -39,7 +40,7 @@ pub(super) async fn run(mut context: Context, args: &JoinArgs) -> Result<()> {
     }
     if args.share.dry_run {
         ticket_cluster(&request.ticket).map_err(CliError::Ticket)?;
-        return sharing::preview(context, args.share, None);
+        return sharing::preview(context, args.share, None, &FilterArgs::default());
     }
     let client = context.client()?;
     match join(&context.ui, &client, &request).await {

@@ -1,9 +1,12 @@
 //! `push`: selects store paths, has the node plan which of them are missing, uploads those, and reports the result.
 
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use attic_node_core::auto_push::policy::inputs::InputGraph;
-use attic_store::{CacheName, StorePath};
+use attic_store::StorePath;
 
 use self::selection::{PathSelection, UnusableArguments, may_build, path_arguments, select};
 use self::wait::ReplicationWaitResult;
@@ -12,7 +15,6 @@ use crate::client::Client;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::count;
-use crate::nix::settings::NixSettings;
 use crate::nix::{Closure, LocalStore};
 use crate::push::plan::{DecisionTally, SendDecision};
 use crate::push::uses::BuildInputReporter;
@@ -21,24 +23,26 @@ use crate::sending::{
     is_cache_private, new_observer, report_private_push, report_skipped, report_too_large,
     upstream_skip_hint, warn_of_disclosed, warn_of_quarantined,
 };
-use crate::steps::private_builds::{AutoPushToOtherCache, warn_of_shared_builds};
+use crate::steps::private_builds::reserver::BuildReserver;
+use crate::steps::watch_builds::ExecBuildWatcher;
+use crate::steps::watch_builds::dir::private_dir;
+use crate::unattended::run::PerRunQueues;
 
 mod report;
 mod selection;
+mod unnamed;
 mod wait;
 
 pub(super) async fn run(context: &Context, args: PushArgs) -> Result<()> {
     let ui = &context.ui;
     let client = context.client()?;
     let arguments = path_arguments(&args).await?;
-    if may_build(&args, &arguments) {
-        warn_of_private_builds(context, &client, &args.cache).await;
-    }
     let PathSelection {
         store,
         closure,
+        arguments,
         unusable,
-    } = select(&args, arguments).await?;
+    } = select_privately(context, &client, &args, arguments).await?;
     if closure.paths.is_empty() && unusable.reasons.is_empty() {
         ui.note("🤷 Nothing selected.");
         // With `--json`, emit the usual events even for an empty push.
@@ -58,7 +62,7 @@ pub(super) async fn run(context: &Context, args: PushArgs) -> Result<()> {
     };
     // Nix marks the paths that it has built locally as "ultimate".
     let builds = BuildInputReporter::of(&closure, |path| path.registration.is_ultimate);
-    let plan = push.make_plan(closure).await?;
+    let plan = push.make_plan(closure, &arguments).await?;
     let tally = DecisionTally::from_plan(plan.as_ref().map_or(&[], PlannedPush::paths));
     report::print_plan(ui, &args, push.client.endpoint(), tally)?;
     if args.dry_run {
@@ -68,23 +72,38 @@ pub(super) async fn run(context: &Context, args: PushArgs) -> Result<()> {
     }
 }
 
-/// Warns that the machine's service may publish what this push builds for a private cache. Only `exec` can prevent
-/// that, since it sees which derivations Nix builds. Errors are ignored here, since the planning reports them.
-async fn warn_of_private_builds(context: &Context, client: &Client, cache: &CacheName) {
-    let store_dir = LocalStore::assumed().store_dir;
-    if !matches!(is_cache_private(client, cache, &store_dir).await, Ok(true)) {
-        return;
+/// Selects the paths, and keeps what Nix builds for a private cache from the machine's other ways of publishing it.
+async fn select_privately(
+    context: &Context,
+    client: &Client,
+    args: &PushArgs,
+    arguments: Vec<PathBuf>,
+) -> Result<PathSelection> {
+    if !may_build(args, &arguments) {
+        return select(args, arguments, None).await;
     }
-    warn_of_shared_builds(context, cache).await;
-    if let Some(other) =
-        AutoPushToOtherCache::find(&NixSettings::of_user().unwrap_or_default(), cache)
-    {
-        let reason = "`push` cannot keep what it builds from the service";
-        other.warn(&context.ui, reason);
-        context.ui.hint(format_args!(
-            "to prevent that, stop now, and build with `attic-node exec {cache} -- nix build` first"
-        ));
+    let mut store = args.send.local_store()?;
+    let is_private = is_cache_private(client, &args.cache, &store.store_dir).await;
+    let mut reserver = None;
+    if is_private.map_err(|error| error.for_push_to(&args.cache))? {
+        reserver = BuildReserver::start(context, &args.cache).await;
     }
+    let Some(reserver) = reserver else {
+        return select(args, arguments, Some(store)).await;
+    };
+    // The watcher queues the builds, but this command sends only what it has selected.
+    let parent = private_dir(&store, |_| true)?;
+    let (run, _lock) = PerRunQueues::begin(&parent.join("pushes"), &[])?;
+    let watcher = ExecBuildWatcher::start(&context.ui, &store, &run, Some(&reserver))?;
+    store.build_env.clone_from(&watcher.env);
+    let selected = select(args, arguments, Some(store)).await;
+    // A build that was not queued was still reserved.
+    let _ = watcher.stop().await;
+    reserver.stop().await;
+    let _ = fs::remove_dir_all(run.queue.dir());
+    let mut selected = selected?;
+    selected.store.build_env.clear();
+    Ok(selected)
 }
 
 struct PushInvocation<'a> {
@@ -97,7 +116,11 @@ struct PushInvocation<'a> {
 
 impl PushInvocation<'_> {
     /// Returns `None` if there are no paths.
-    async fn make_plan(&self, closure: Closure) -> Result<Option<PlannedPush>> {
+    async fn make_plan(
+        &self,
+        closure: Closure,
+        arguments: &BTreeSet<StorePath>,
+    ) -> Result<Option<PlannedPush>> {
         if closure.paths.is_empty() {
             return Ok(None);
         }
@@ -109,9 +132,10 @@ impl PushInvocation<'_> {
         };
         let send = &args.send;
         let planned = send.plan(&self.client, &args.cache, &self.store, closure, options);
-        let plan = planned
+        let mut plan = planned
             .await
             .map_err(|error| error.for_push_to(&args.cache))?;
+        unnamed::hold_back(self.context, args, &self.store, arguments, &mut plan).await?;
         let ui = &self.context.ui;
         warn_of_disclosed(ui, &plan).await?;
         warn_of_quarantined(ui, &plan);
@@ -124,14 +148,18 @@ impl PushInvocation<'_> {
         let ui = &self.context.ui;
         let planned = plan.as_ref().map_or(&[][..], PlannedPush::paths);
         let excluded = plan.as_ref().map_or(&[][..], |plan| &plan.excluded[..]);
-        report::print_dry_run(ui, self.args, planned, excluded, &self.unusable)?;
+        let held_back = plan
+            .as_ref()
+            .map_or(Vec::new(), |plan| plan.held_back.clone());
+        report::print_dry_run(ui, self.args, planned, excluded, &held_back, &self.unusable)?;
+        unnamed::hint(ui, self.args, &self.store.store_dir, &held_back);
         if let Some(left_out) = upstream_skip_hint(planned) {
             ui.hint(left_out);
         }
         if let Some(plan) = plan {
             plan.abandon().await?;
         }
-        let bad = self.unusable.reasons.len() as u64 + tally.too_large;
+        let bad = (self.unusable.reasons.len() + held_back.len()) as u64 + tally.too_large;
         if bad > 0 {
             let paths = count(bad, "path");
             return Err(CliError::Incomplete(format!("{paths} cannot be pushed")));
@@ -149,6 +177,9 @@ impl PushInvocation<'_> {
         let args = self.args;
         let planned = plan.as_ref().map_or(&[][..], PlannedPush::paths);
         let excluded = plan.as_ref().map_or(0, |plan| plan.excluded.len() as u64);
+        let held_back = plan
+            .as_ref()
+            .map_or(Vec::new(), |plan| plan.held_back.clone());
         let left_out = upstream_skip_hint(planned);
         // `--wait` covers all paths except those that are left to an upstream cache, or that fail.
         let mut awaited: Vec<StorePath> = planned
@@ -177,7 +208,16 @@ impl PushInvocation<'_> {
             ui.note(format_args!("Excluded {}", count(excluded, "path")));
         }
         let summary = observer.summary();
-        let concluded = report::print_result(ui, args, tally, &failed, &self.unusable, summary);
+        let concluded = report::print_result(
+            ui,
+            args,
+            tally,
+            &failed,
+            &held_back,
+            &self.unusable,
+            summary,
+        );
+        unnamed::hint(ui, args, &self.store.store_dir, &held_back);
         if let Some(left_out) = left_out {
             ui.hint(left_out);
         }
@@ -224,6 +264,9 @@ impl PushInvocation<'_> {
         };
         for (info, reason) in &plan.excluded {
             observer.event(&PushEvent::Excluded(info, reason));
+        }
+        for (path, reason) in &plan.held_back {
+            observer.event(&PushEvent::Failed(path, reason));
         }
         report_skipped(&**observer, plan.paths());
         let too_large = report_too_large(&**observer, plan.paths());

@@ -4,6 +4,8 @@ use std::time::{Duration, Instant};
 
 use attic_node_core::api::path_filter::QueuePushTarget;
 use attic_node_core::auto_push::policy::attributes::PushTrigger;
+use attic_node_core::auto_push::policy::fetched::FetchedPathRecords;
+use attic_node_core::auto_push::policy::packages_only;
 use attic_node_core::auto_push::queue::reservations::ExecReservations;
 use attic_node_core::config::XdgBaseDir;
 use serde_json::json;
@@ -54,19 +56,17 @@ pub(super) async fn run(context: &Context, subcommand: QueueCommand) -> Result<(
 async fn run_worker(context: &Context, args: &QueueRunArgs) -> Result<()> {
     let signals = StopSignals::new();
     let queue = open_queue(context, &args.queue)?;
-    let observer = new_observer(&context.ui, args.json, false);
-    let send = send_args(&queue, args);
-    // Record in the queue where it is pushed to, for the node and for a later `install`.
+    let send = send_args(context, &queue, args)?;
+    let mut pusher = new_pusher(context, &queue, args, &send, false)?;
+    // The node reads from this how builds leave the machine.
     let target = QueuePushTarget {
         cache: args.cache.clone(),
         filter: send.filter.to_filter(),
-        packages_only: send.filter.packages_only,
+        pushes_all_builds: !pusher.evaluator.packages_only,
     };
     if let Err(error) = queue.set_target(&target) {
         context.ui.warn(chain(&error));
     }
-    let mut pusher = BatchPusher::new(context, &args.cache, &send, PushTrigger::Queue, observer)?;
-    pusher.evaluator.reservations = Some(ExecReservations::of_queue(queue.dir()));
     signals
         .stop(push_all(context, args, &queue, &mut pusher))
         .await?;
@@ -122,15 +122,38 @@ async fn push_all(
 }
 
 /// Returns the push options. The hook queues all builds, so the service's queue gets the filter of `install --push`.
-fn send_args(queue: &PushQueue, given: &QueueRunArgs) -> CommonPushArgs {
+fn send_args(context: &Context, queue: &PushQueue, given: &QueueRunArgs) -> Result<CommonPushArgs> {
     let mut args = given.send.clone();
-    if let Ok(dir) = service::queue().canonicalize()
-        && queue.dir().canonicalize().is_ok_and(|other| other == dir)
-    {
+    if is_of_service(queue) {
         args.filter = args.filter.or(&push_filter());
     }
-    given.packages.apply(&mut args.filter);
-    args
+    args.filter.add_names(context.config()?.nix_store.exclude);
+    Ok(args)
+}
+
+fn new_pusher<'a>(
+    context: &'a Context,
+    queue: &PushQueue,
+    args: &'a QueueRunArgs,
+    send: &'a CommonPushArgs,
+    lists_failures: bool,
+) -> Result<BatchPusher<'a>> {
+    let observer = new_observer(&context.ui, args.json, lists_failures);
+    let mut pusher = BatchPusher::new(context, &args.cache, send, PushTrigger::Queue, observer)?;
+    let mut packages_only = args.packages.packages_only;
+    if is_of_service(queue) {
+        packages_only = packages_only.or_else(packages_only::of_service);
+    }
+    let evaluator = &mut pusher.evaluator;
+    evaluator.packages_only = packages_only.unwrap_or(true);
+    evaluator.reservations = Some(ExecReservations::of_queue(queue.dir()));
+    evaluator.fetched_check.records = Some(FetchedPathRecords::of_queue(queue.dir()));
+    Ok(pusher)
+}
+
+fn is_of_service(queue: &PushQueue) -> bool {
+    let of_service = service::queue().canonicalize();
+    of_service.is_ok_and(|dir| queue.dir().canonicalize().is_ok_and(|other| other == dir))
 }
 
 /// Makes all paths due at once, since a worker is typically restarted after a repair. If the worker cannot start, its
@@ -156,16 +179,8 @@ async fn reset_backlog(queue: &PushQueue, refusal: Option<String>) -> Result<()>
 async fn flush(context: &Context, args: &QueueFlushArgs) -> Result<()> {
     rerun_as_queue_owner(&PushQueue::new(context.queue_dir(&args.run.queue)?))?;
     let queue = open_queue(context, &args.run.queue)?;
-    let observer = new_observer(&context.ui, args.run.json, true);
-    let send = send_args(&queue, &args.run);
-    let mut pusher = BatchPusher::new(
-        context,
-        &args.run.cache,
-        &send,
-        PushTrigger::Queue,
-        observer,
-    )?;
-    pusher.evaluator.reservations = Some(ExecReservations::of_queue(queue.dir()));
+    let send = send_args(context, &queue, &args.run)?;
+    let mut pusher = new_pusher(context, &queue, &args.run, &send, true)?;
     let ui = &context.ui;
     let cache = &args.run.cache;
     let retry = FlushRetryPolicy {
@@ -274,11 +289,14 @@ fn conclude(
     Ok(())
 }
 
-/// Builds a `queue flush` command that excludes `name`. It repeats the current filter, which `--exclude` would replace.
+/// Builds a `queue flush` command that excludes `name`. It repeats the other options that choose what is sent.
 fn flush_command_excluding(name: &str, args: &QueueRunArgs, send: &CommonPushArgs) -> String {
     let mut words = format!("queue flush {}{}", args.cache, args.queue.for_shell());
     if let Some(store) = &send.store {
         words += &format!(" --store {}", quote_path(store));
+    }
+    if let Some(is_on) = args.packages.packages_only {
+        words += &format!(" --packages-only={is_on}");
     }
     let filter = send.filter.for_shell();
     format!("{words}{filter} --exclude {}", quote(name))

@@ -182,7 +182,7 @@ impl PathRemoval<'_> {
     async fn confirm_if_needed(&self, context: &Context) -> Result<()> {
         let ui = &context.ui;
         let named = self.paths.iter().map(|path| path.hash).collect();
-        let preview = self.send(&context.client()?, &named, true).await?;
+        let preview = self.send(&context.client()?, &named, &[], true).await?;
         if preview.needed_by.is_empty() {
             return Ok(());
         }
@@ -195,13 +195,16 @@ impl PathRemoval<'_> {
         Err(CliError::Incomplete(message.to_owned()))
     }
 
-    /// Removes `self.paths` and `more`, which need not exist. A reply is `unheard` if no other member has the removal.
+    /// Removes `self.paths`, and `more` that were found by their pusher and need not exist.
+    /// A reply is `unheard` if no other member has the removal.
     async fn run(&self, context: &Context, more: &[StorePathHash]) -> Result<()> {
         let ui = &context.ui;
         let mut named: BTreeSet<_> = self.paths.iter().map(|path| path.hash).collect();
-        named.extend(more);
         let client = context.client()?;
-        let reply = self.send(&client, &named, self.options.dry_run).await?;
+        let reply = self
+            .send(&client, &named, more, self.options.dry_run)
+            .await?;
+        named.extend(more);
         ui.report(self.options.json, &reply, |ui, reply| {
             ui.lines(&reply.removed)
         })?;
@@ -264,17 +267,25 @@ impl PathRemoval<'_> {
         &self,
         client: &Client,
         named: &BTreeSet<StorePathHash>,
+        of_pusher: &[StorePathHash],
         dry_run: bool,
     ) -> Result<RemoveReply> {
         let mut merged = RemoveReply::default();
+        let mut all = named.clone();
+        let mut of_pusher = of_pusher.to_vec();
+        of_pusher.retain(|hash| all.insert(*hash));
         let named: Vec<_> = named.iter().copied().collect();
-        for paths in named.chunks(REMOVE_MAX) {
+        let batches = named.chunks(REMOVE_MAX).map(|paths| (paths, false));
+        for (paths, by_pusher) in
+            batches.chain(of_pusher.chunks(REMOVE_MAX).map(|paths| (paths, true)))
+        {
             let request = RemoveRequest {
                 paths: paths.to_vec(),
                 closure: self.closure,
                 dry_run,
                 force: self.options.force,
                 quarantine: self.quarantine,
+                by_pusher,
             };
             let reply = client.remove(self.cache, &request).await?;
             merged.removed.extend(reply.removed);
@@ -285,7 +296,7 @@ impl PathRemoval<'_> {
             merged.unheard |= reply.unheard;
             merged.needed_by.extend(reply.needed_by);
         }
-        merged.needed_by.retain(|path| !named.contains(path.hash()));
+        merged.needed_by.retain(|path| !all.contains(path.hash()));
         merged.needed_by.sort();
         merged.needed_by.dedup();
         Ok(merged)

@@ -8,9 +8,7 @@ use crate::args::share::ShareCommand;
 use crate::context::Context;
 use crate::doctor::path::why_withheld;
 use crate::exit::Result;
-use crate::steps::sharing::{
-    apply_change, hint_at_builds, print, print_offered_paths, warn_of_configurations,
-};
+use crate::steps::sharing::{apply_change, hint_at_builds, print, print_offered_paths};
 
 pub(super) async fn run(context: &Context, subcommand: ShareCommand) -> Result<()> {
     let ui = &context.ui;
@@ -28,8 +26,7 @@ pub(super) async fn run(context: &Context, subcommand: ShareCommand) -> Result<(
             if let Some(builds) = builds {
                 client.change_sharing(ShareChange::Builds(builds)).await?;
             }
-            apply_change(context, ShareChange::Share(true)).await?;
-            return warn_of_configurations(context).await;
+            ShareChange::Share(true)
         }
         ShareCommand::Off => ShareChange::Share(false),
         ShareCommand::Pause { time } => ShareChange::Pause {

@@ -3,6 +3,7 @@
 use crate::args::UpArgs;
 use crate::context::Context;
 use crate::exit::Result;
+use crate::path_filter::FilterArgs;
 use crate::running_node::RunningNode;
 use crate::steps::sharing;
 
@@ -11,7 +12,7 @@ pub(super) async fn run(mut context: Context, args: UpArgs) -> Result<()> {
     let listen = args.listen.map(|listen| ("http.listen", listen));
     context.sources.flags.extend(listen);
     if args.share.dry_run {
-        return sharing::preview(&context, args.share, None);
+        return sharing::preview(&context, args.share, None, &FilterArgs::default());
     }
     let mut node = RunningNode::start(&context).await?;
     node.print_welcome(&context.ui)?;

@@ -26,7 +26,6 @@ use crate::machine::{LockedMachine, daemon, narinfo_cache, service, token};
 use crate::nix::program::NixRunError;
 use crate::nix::settings::NixSettings;
 use crate::nix_conf::{Substituter, is_same_cache, node_url};
-use crate::steps::private_keys;
 use crate::ui::Ui;
 
 pub(super) async fn run(context: &Context, args: &UseArgs) -> Result<()> {
@@ -72,10 +71,6 @@ pub(super) async fn run(context: &Context, args: &UseArgs) -> Result<()> {
     };
     let as_root = (!geteuid().is_root()).then(|| system_use_command(ui, &args.cache));
     let as_root = as_root.as_deref();
-    // This comes first, so that Nix cannot fetch a private path that still counts as public.
-    if !cache.public && !args.dry_run {
-        private_keys::record(context, &cache.name, &substituter).await;
-    }
     match add_cache(changes, &client, &target, &cache, &substituter, as_root).await {
         // This user cannot store a token. That is harmless if a test fetch shows that root has given Nix one.
         Err(CliError::NoTokenForNix { .. })

@@ -4,12 +4,13 @@
 //! It is held back there if it is private or quarantined, or needs such a path.
 
 use std::future::pending;
-use std::io;
 use std::mem::take;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
+use std::{env, io};
 
 use attic_node_core::auto_push::policy::attributes::PushTrigger;
+use attic_node_core::auto_push::policy::fetched::FetchedPathRecords;
 use attic_store::store_path::StorePath;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
@@ -37,9 +38,14 @@ pub(super) async fn run(context: &Context, args: &WatchStoreArgs) -> Result<()> 
     let mut signals = StopSignals::new();
     let observer = new_observer(ui, args.json, false);
     let mut send = args.send.clone();
-    args.packages.apply(&mut send.filter);
+    send.filter.add_names(context.config()?.nix_store.exclude);
     let trigger = PushTrigger::StoreWatcher;
     let mut pusher = BatchPusher::new(context, &args.cache, &send, trigger, observer)?;
+    pusher.evaluator.packages_only = args.packages.packages_only.unwrap_or(true);
+    // These are needed only as long as the backlog, which is in memory.
+    let records =
+        tempfile::tempdir().map_err(CliError::file("create a directory in", env::temp_dir()))?;
+    pusher.evaluator.fetched_check.records = Some(FetchedPathRecords(records.path().to_owned()));
     if !pusher.evaluator.store.is_local {
         return Err(CliError::Usage(NOT_LOCAL.to_owned()));
     }
@@ -59,6 +65,13 @@ pub(super) async fn run(context: &Context, args: &WatchStoreArgs) -> Result<()> 
         () = second_signal => Err(CliError::Interrupted),
     };
     new_paths.write_metrics();
+    if pusher.kept_builds > 0 {
+        let builds = count(pusher.kept_builds, "build");
+        ui.note(format_args!("Left out {builds} that may contain secrets"));
+        if pusher.evaluator.packages_only {
+            ui.hint("on a machine without secrets, --packages-only=false also sends builds that are no packages");
+        }
+    }
     for path in new_paths.unpushed().map(|(path, _)| path) {
         ui.note(format_args!("not pushed: {path}"));
     }

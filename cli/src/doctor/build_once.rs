@@ -69,7 +69,7 @@ pub(crate) async fn check_builds_published(viewer: &Client) -> Option<Problem> {
             "Run `sudo attic-node share on --builds`, or set `services.attic-node.push`."
         }
         None => {
-            "Run `sudo attic-node share on --builds`, or `sudo attic-node install --push CACHE --packages-only`."
+            "Run `sudo attic-node share on --builds`, or `sudo attic-node install --push CACHE`."
         }
     };
     (!shares && !pushes()).then(|| Notice.of(title, "", hint))

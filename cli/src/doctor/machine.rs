@@ -69,7 +69,7 @@ pub(super) fn service_problems() -> Vec<Problem> {
     }
     for pattern in push_filter().regex_like() {
         let title = "The service may push paths that were meant to be excluded";
-        let hint = "Correct `install --push CACHE --exclude`, or the module's `pushExclude`.";
+        let hint = "Correct `nix-store.exclude` in the service's configuration, or the module's `pushExclude`.";
         problems.push(Warning.of(title, pattern.to_string(), hint));
     }
     problems

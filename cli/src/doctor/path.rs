@@ -19,6 +19,7 @@ use attic_node_core::api::path_filter::{PathAvailability, UpstreamKeys};
 use attic_node_core::api::sharing::ShareState;
 use attic_node_core::api::{CacheView, ErrorKind};
 use attic_node_core::auto_push::policy::attributes::NoPackageReason;
+use attic_node_core::auto_push::policy::packages_only;
 use attic_store::derivation::allows_substitutes;
 use attic_store::narinfo::NarInfo;
 use attic_store::{PathInfo, StoreDir, StorePath};
@@ -36,7 +37,7 @@ use crate::machine::unit::{push_filter, pusher_cache};
 use crate::nix::program::{nix_command, stdout_of};
 use crate::nix::settings::NixSettings;
 use crate::nix::{LocalPath, LocalStore, QueryExtent};
-use crate::path_filter::{explain, explain_no_package};
+use crate::path_filter::explain;
 use crate::show::own_builds;
 
 /// Explains one path. `client` reaches the node as Nix does. `viewer` gets diagnoses, as a guest if it has no token.
@@ -213,9 +214,7 @@ impl<'a> PathDiagnoser<'a> {
                     return Ok((vec![finding], problems));
                 }
                 let only_here = self.check_only_here(path, Error).await;
-                if let Some(notice) =
-                    self.check_packages_only(path, &diagnoses, only_here.is_some())?
-                {
+                if let Some(notice) = self.check_kept_here(path, &diagnoses)? {
                     return Ok((Vec::new(), vec![notice]));
                 }
                 if let Some(problem) = self.excluded_from_push(path).await?.or(only_here) {
@@ -396,34 +395,34 @@ impl<'a> PathDiagnoser<'a> {
         ))
     }
 
-    /// A notice if `--packages-only` keeps a build out of automatic pushes. That option sends only packages and what
-    /// they refer to, so a dotfile or a system stays on this machine.
-    fn check_packages_only(
+    /// A notice if a build stays out of automatic pushes because it may contain secrets, as a dotfile or a system does.
+    fn check_kept_here(
         &self,
         path: &StorePath,
         diagnoses: &[PathDiagnosis],
-        awaits_push: bool,
     ) -> Result<Option<Problem>> {
-        let packages_only = push_filter().packages_only
+        let is_pushing = pusher_cache().is_some();
+        let packages_only = (is_pushing && packages_only::of_service().unwrap_or(true))
             || (self.client.is_on_this_machine()
                 && diagnoses.iter().any(|diagnosis| diagnosis.packages_only));
         // If the cache once had the path, it did leave this machine: as a package's reference, or in a manual push.
         let was_sent = diagnoses.iter().any(|diagnosis| diagnosis.removed);
-        if !packages_only || was_sent || !is_here(path) {
+        if !(is_pushing || packages_only) || was_sent || !is_here(path) {
             return Ok(None);
         }
-        let Some(attributes) = shell::attributes_if_no_package(path)? else {
+        let upstream = self
+            .caches
+            .first()
+            .map(|cache| UpstreamKeys::all_for_cache(cache));
+        let Some(why) = shell::why_kept_here(path, packages_only, upstream.unwrap_or_default())?
+        else {
             return Ok(None);
         };
-        // An empty output, such as the result of a test, is pushed although it is not a package.
-        if attributes.is_empty && awaits_push {
-            return Ok(None);
-        }
         let cache = pusher_cache().or_else(|| Some(self.caches.first()?.name.clone()));
         let cache = cache.map_or_else(|| "CACHE".to_owned(), |name| name.to_string());
         Ok(Some(Notice.of(
             format!("{} stays on this machine", path.name()),
-            format!("--packages-only leaves it out: {}", explain_no_package(&attributes)),
+            why,
             format!(
                 "It may hold passwords. If all readers of the cache may see it and all that it refers to, run `attic-node push {cache} {}`.",
                 full_path(path)
@@ -434,7 +433,7 @@ impl<'a> PathDiagnoser<'a> {
     /// The problem if the filter of `install --push` keeps a path of this machine out of the cache.
     async fn excluded_from_push(&self, path: &StorePath) -> Result<Option<Problem>> {
         let title = format!("This machine has {}, but does not push it", path.name());
-        let hint = "Push it with `attic-node push CACHE PATH`. For later builds, give `install --push` other options.";
+        let hint = "Push it with `attic-node push CACHE PATH`. For later builds, edit `nix-store.exclude`, or give `install --push` other options.";
         let filter = push_filter().to_filter();
         if filter.is_empty() || !is_here(path) {
             return Ok(None);

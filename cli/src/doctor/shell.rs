@@ -1,16 +1,20 @@
 //! For `doctor PATH`: recognises builds that automatic pushes leave out, since they may contain secrets. These are
-//! development shells and, with `--packages-only`, all builds that are not packages. The functions block on the disk or
+//! development shells, builds from a working tree, and those that are not packages. The functions block on the disk or
 //! on Nix.
 
 use std::collections::BTreeSet;
 
-use attic_node_core::auto_push::policy::attributes::{NoPackageReason, PathAttributes, PathKind};
+use attic_node_core::api::path_filter::UpstreamKeys;
+use attic_node_core::auto_push::policy::attributes::{NoPackageReason, PathKind};
 use attic_node_core::auto_push::policy::kind::PathClassifier;
+use attic_node_core::auto_push::policy::local_builds::gather_offline;
+use attic_node_core::auto_push::policy::rules::PushAction;
 use attic_store::StorePath;
 use attic_store::derivation::{allows_substitutes, inputs, is_shell};
 use attic_store::nix_store_reader::{NixStoreReader, ValidPath};
 
 use crate::nix::{LocalStore, NixError, QueryExtent};
+use crate::path_filter::explain_no_package;
 
 /// The tools of a development shell: the outputs among its inputs that should come from a cache. Returns `None` if
 /// `derivation` is not a shell, or if a derivation cannot be read.
@@ -57,11 +61,13 @@ pub(super) fn no_package_reason(derivation: &StorePath) -> Option<NoPackageReaso
     }
 }
 
-/// The attributes of a path that was built on this machine and is not a package. `None` for any other path.
-/// Nix is queried for the path alone, without its closure.
-pub(super) fn attributes_if_no_package(
+/// Why automatic pushes leave out a path that was built on this machine, if it may contain secrets. Nix is queried for
+/// the path alone, without its closure.
+pub(super) fn why_kept_here(
     path: &StorePath,
-) -> Result<Option<PathAttributes>, NixError> {
+    packages_only: bool,
+    upstream: UpstreamKeys,
+) -> Result<Option<String>, NixError> {
     let store = LocalStore::system();
     let mut found = store.query(&BTreeSet::from([path.clone()]), QueryExtent::Paths)?;
     let Some(valid) = found.paths.pop().map(ValidPath::from) else {
@@ -70,6 +76,19 @@ pub(super) fn attributes_if_no_package(
     if valid.built_at().is_none() {
         return Ok(None);
     }
-    let attributes = PathClassifier::new(&store).attributes_of(valid);
-    Ok(matches!(attributes.kind, PathKind::OtherBuild(_) | PathKind::Shell).then_some(attributes))
+    let gatherer = gather_offline(&store, valid, packages_only, upstream)?;
+    let decision = gatherer.decide().swap_remove(0);
+    let attributes = &gatherer.inputs.paths[0].attributes;
+    Ok(match (decision.working_tree, attributes.kind) {
+        (Some(tree), _) => Some(gatherer.explain_working_tree(0, tree)),
+        (None, PathKind::OtherBuild(_) | PathKind::Shell | PathKind::Download)
+            if packages_only && decision.action != PushAction::Send =>
+        {
+            Some(format!(
+                "--packages-only leaves it out: {}",
+                explain_no_package(attributes)
+            ))
+        }
+        (None, _) => None,
+    })
 }

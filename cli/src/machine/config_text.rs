@@ -1,5 +1,6 @@
 //! Reads and edits the text of the service's config.toml. It need not be valid, since a broken service can be removed.
 
+use toml::de::DeTable;
 use toml::{Table, Value};
 
 /// The value of `data-dir`, whatever mistakes other lines have.
@@ -13,11 +14,26 @@ pub(super) fn data_dir(text: &str) -> Option<String> {
 /// The settings that `install` has options for, each with its table.
 pub(super) const COPIES: (&str, &str) = ("mesh", "copies");
 pub(super) const SIZE_CAP: (&str, &str) = ("store", "size-cap");
+pub(super) const EXCLUDE: (&str, &str) = ("nix-store", "exclude");
+
+pub(super) fn value(text: &str, (table, key): (&str, &str)) -> Option<Value> {
+    let config: Table = text.parse().ok()?;
+    config.get(table)?.get(key).cloned()
+}
 
 /// The value of `table.key`, if it is a string.
-pub(super) fn setting(text: &str, (table, key): (&str, &str)) -> Option<String> {
-    let config: Table = text.parse().ok()?;
-    Some(config.get(table)?.get(key)?.as_str()?.to_owned())
+pub(super) fn setting(text: &str, key: (&str, &str)) -> Option<String> {
+    Some(value(text, key)?.as_str()?.to_owned())
+}
+
+/// The patterns of [`EXCLUDE`], which is a list or a single one.
+pub(super) fn excluded_names(text: &str) -> Vec<String> {
+    let items = match value(text, EXCLUDE) {
+        Some(Value::Array(items)) => items,
+        other => other.into_iter().collect(),
+    };
+    let names = items.iter().filter_map(Value::as_str);
+    names.map(str::to_owned).collect()
 }
 
 /// All values that are strings, at any depth.
@@ -35,24 +51,29 @@ pub(super) fn strings(text: &str) -> Vec<String> {
     strings
 }
 
-/// Sets `table.key` to the string `value`, and leaves all other text as it was. `None` if no simple edit does that.
-pub(super) fn with_setting(text: &str, (table, key): (&str, &str), value: &str) -> Option<String> {
+/// Sets `table.key` to `value`, and leaves all other text as it was. `None` if no simple edit does that.
+pub(super) fn with_setting(
+    text: &str,
+    (table, key): (&str, &str),
+    value: &Value,
+) -> Option<String> {
     let mut expected: Table = text.parse().ok()?;
     let section = expected.entry(table).or_insert_with(|| Table::new().into());
-    let old = section.as_table_mut()?.insert(key.to_owned(), value.into());
-    // TOML has many ways to write a table, so several edits are tried, and each result is parsed and compared.
+    let old = section
+        .as_table_mut()?
+        .insert(key.to_owned(), value.clone());
+    if old.as_ref() == Some(value) {
+        return Some(text.to_owned());
+    }
     let mut edits = Vec::new();
-    // Try replacing each occurrence of the old value, or else inserting the key after each line break or brace.
-    if let Some(old) = old {
-        let (old, new) = match old {
-            Value::String(old) => (old, value.to_owned()),
-            number => (number.to_string(), format!("\"{value}\"")),
-        };
-        for (offset, old) in text.match_indices(&old) {
-            edits.push((offset..offset + old.len(), new.clone()));
-        }
+    if old.is_some() {
+        let parsed = DeTable::parse(text).ok()?;
+        let span = parsed.get_ref().get(table)?.get_ref().get(key)?.span();
+        edits.push((span, value.to_string()));
     } else {
-        let line = format!("{key} = \"{value}\"");
+        // TOML has many ways to write a table, so the key is tried after each line break and brace, and each result is
+        // parsed and compared.
+        let line = format!("{key} = {value}");
         let end = text.len();
         edits.push((end..end, format!("\n[{table}]\n{line}\n")));
         for (offset, found) in text.match_indices(['\n', '{']) {
@@ -84,18 +105,21 @@ mod tests {
             ("[mesh]", "[mesh]\ncopies = \"all\"\n"),
             ("mesh.a = 1\n", "mesh.copies = \"all\"\nmesh.a = 1\n"),
             ("mesh = { a = 1 }", "mesh = { copies = \"all\", a = 1 }"),
-            ("# own\nmesh.copies = 'own'", "# own\nmesh.copies = 'all'"),
+            ("# own\nmesh.copies = 'own'", "# own\nmesh.copies = \"all\""),
         ] {
             assert_eq!(
-                with_setting(old, ("mesh", "copies"), "all").as_deref(),
+                with_setting(old, ("mesh", "copies"), &"all".into()).as_deref(),
                 Some(new)
             );
             assert_eq!(
-                with_setting(new, ("mesh", "copies"), "all").as_deref(),
+                with_setting(new, ("mesh", "copies"), &"all".into()).as_deref(),
                 Some(new)
             );
         }
-        assert_eq!(with_setting("mesh = 1", ("mesh", "copies"), "all"), None);
+        assert_eq!(
+            with_setting("mesh = 1", ("mesh", "copies"), &"all".into()),
+            None
+        );
     }
 
     #[test]
@@ -103,7 +127,7 @@ mod tests {
         let edited = with_setting(
             "[store]\nsize-cap = 5000000\n",
             ("store", "size-cap"),
-            "50GiB",
+            &"50GiB".into(),
         );
         assert_eq!(edited.as_deref(), Some("[store]\nsize-cap = \"50GiB\"\n"));
     }

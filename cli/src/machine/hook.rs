@@ -103,6 +103,8 @@ pub(crate) struct PerRunHookScript<'a> {
     pub(crate) reservations: Vec<PathBuf>,
     /// Whether the run pushes to a private cache, so that the machine's own hook must leave its paths out.
     pub(crate) is_exclusive: bool,
+    /// For such a run, the queue of a node that shares builds. The machine need have no hook that reserves them there.
+    pub(crate) sharing_queue: Option<PathBuf>,
 }
 
 impl PerRunHookScript<'_> {
@@ -124,11 +126,15 @@ impl PerRunHookScript<'_> {
     }
 
     fn pass_on(&self, next: Option<&str>) -> String {
+        let mut lines = String::new();
         if self.is_exclusive {
-            format!("export {RESERVED_VARIABLE}=1\n{}", exec_next_hook(next))
-        } else {
-            exec_next_hook(next)
+            lines += &format!("export {RESERVED_VARIABLE}=1\n");
         }
+        if let Some(queue) = &self.sharing_queue {
+            let [program, queue] = [self.program, queue].map(quote_path);
+            lines += &format!("{program} hook --queue {queue}\n");
+        }
+        lines + &exec_next_hook(next)
     }
 }
 

@@ -15,10 +15,10 @@ pub(crate) fn install_options(
 ) -> Vec<String> {
     let mut options = Vec::new();
     let mut filter = setup.push_filter.clone();
-    filter.packages_only |= setup.packages_only == Some(true);
+    let config = fs::read_to_string(CONFIG).unwrap_or_default();
+    filter.add_names(config_text::excluded_names(&config));
     options.extend(setup.pusher.as_ref().map(|cache| format!("--push={cache}")));
     options.extend(filter.to_words());
-    let config = fs::read_to_string(CONFIG).unwrap_or_default();
     for (table, key) in [COPIES, SIZE_CAP] {
         let value = config_text::setting(&config, (table, key));
         options.extend(value.map(|value| format!("--{key}={value}")));
@@ -31,6 +31,7 @@ pub(crate) fn install_options(
     let shares_builds = sharing.and_then(|sharing| sharing.builds);
     let new_caches = setup.new_caches.as_ref();
     let switches = [
+        ("packages-only", setup.packages_only.filter(|is_on| !is_on)),
         ("share-store", shares_store),
         (
             "share-builds",

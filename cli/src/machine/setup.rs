@@ -30,12 +30,14 @@ pub(crate) struct MachineSetup {
     pub(crate) copies: Option<String>,
     /// The same for `store.size-cap`.
     pub(crate) size_cap: Option<String>,
+    /// Patterns to add to `nix-store.exclude`.
+    pub(crate) exclude: Vec<String>,
     pub(super) netrcs: Vec<NetrcTokens>,
     /// The post-build-hook of `install --push`, which queues each build.
     pub(crate) push_hook: HookState,
     /// The cache to which a service pushes what that hook queues.
     pub(crate) pusher: Option<CacheName>,
-    /// The paths that this service leaves out.
+    /// The options on the command line of this service.
     pub(crate) push_filter: FilterArgs,
     /// The machine's `--packages-only`, for pushes and shared builds. `None` if no `install` has set it.
     pub(crate) packages_only: Option<bool>,

@@ -3,14 +3,14 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use attic_node_core::auto_push::policy::packages_only;
 use attic_node_core::config::nix_conf::system_conf_dir;
 use attic_store::CacheName;
 
 use crate::machine::changes::output_of;
+use crate::machine::config_text::excluded_names;
 use crate::machine::data::DataDirState;
 use crate::machine::hook::{self, ForeignHook};
-use crate::machine::service::{COPIED_PROGRAM, PACKAGED_PROGRAM};
+use crate::machine::service::{CONFIG, COPIED_PROGRAM, PACKAGED_PROGRAM};
 use crate::machine::service_manager::ServiceManager;
 use crate::nix::settings::NixSettings;
 use crate::path_filter::FilterArgs;
@@ -137,7 +137,8 @@ pub(crate) fn pusher_cache() -> Option<CacheName> {
 /// The paths that the service does not push.
 pub(crate) fn push_filter() -> FilterArgs {
     let mut filter = filter_in(&read_pusher().unwrap_or_default());
-    filter.packages_only |= packages_only::of_service() == Some(true);
+    let config = fs::read_to_string(CONFIG).unwrap_or_default();
+    filter.add_names(excluded_names(&config));
     filter
 }
 

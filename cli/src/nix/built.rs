@@ -4,10 +4,11 @@
 //! **Source**: `schema.sql` of Nix, whose ids only grow, and `registerOutputs`, which marks local builds as `ultimate`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
+use std::fs::{self, File, TryLockError};
 use std::thread::sleep;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use attic_node_core::auto_push::policy::fetched::has_log_since;
 use attic_node_core::sys::sqlite;
 use attic_store::StorePath;
 use attic_store::derivation::outputs;
@@ -127,13 +128,22 @@ impl LocalStore {
         })?;
         let mut built = BuiltPaths::new();
         for (path, deriver, is_ultimate) in rows.unwrap_or_default() {
-            if (is_ultimate || self.has_log_since(base_name(&deriver), mark.time))
+            if let Ok(deriver) = base_name(&deriver).parse()
+                && (is_ultimate || has_log_since(&self.log_dir, &deriver, mark.time))
                 && let Ok(path) = base_name(&path).parse()
             {
-                built.insert(path, base_name(&deriver).parse().ok());
+                built.insert(path, Some(deriver));
             }
         }
         Ok(built)
+    }
+
+    /// Whether Nix still has the lock of a path, which it keeps until its post-build-hook has ended.
+    ///
+    /// **Source**: `PathLocks` in Nix's `pathlocks.cc`, and the callers of `runPostBuildHook`.
+    pub(crate) fn is_locked(&self, path: &StorePath) -> bool {
+        let lock = File::open(self.physical_dir.join(format!("{path}.lock")));
+        lock.is_ok_and(|lock| matches!(lock.try_lock_shared(), Err(TryLockError::WouldBlock)))
     }
 
     /// The paths that have become valid since a mark and come from no cache: builds and sources.
@@ -156,19 +166,6 @@ impl LocalStore {
         let paths = paths.unwrap_or_default();
         let parsed = paths.iter().filter_map(|path| base_name(path).parse().ok());
         Ok(parsed.collect())
-    }
-
-    /// Whether a derivation's log was written since `time`. Only that tells a remote build from a substituted path.
-    fn has_log_since(&self, derivation: &str, time: u64) -> bool {
-        let Some((dir, name)) = derivation.split_at_checked(2) else {
-            return false;
-        };
-        let dir = self.log_dir.join("drvs").join(dir);
-        // The times of files lag the clock a little.
-        let since = UNIX_EPOCH + Duration::from_secs(time.saturating_sub(1));
-        [name.to_owned(), format!("{name}.bz2")]
-            .iter()
-            .any(|file| is_modified_since(dir.join(file).metadata(), since))
     }
 
     /// Opens the database and runs `run_query`, with retries. Returns `None` for a store that has never been used.

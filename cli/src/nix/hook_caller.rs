@@ -1,4 +1,5 @@
-//! Measures, from inside a post-build-hook, how long the build took. Nix neither reports nor stores that.
+//! Examines the Nix process that runs a post-build-hook, for what Nix neither reports nor stores: how long the build
+//! took, and who has asked for it.
 //!
 //! **Source**: `openLogFile` of Nix, which creates the log as the build starts. It truncates the log of an earlier
 //! attempt, so only a log that is younger than the Nix process has the right creation time.
@@ -17,15 +18,49 @@ pub(crate) fn build_seconds(derivation: &StorePath, logs: &BuildLogs) -> Option<
     is_of_this_attempt.then(|| took.as_secs_f64().round() as u32)
 }
 
-/// The age of the nearest ancestor process that is Nix. There may be scripts between it and this process.
+/// The user for whom the Nix daemon has built. `None` without a daemon, or if the system does not tell.
+///
+/// **Source**: `daemonLoop` of Nix, which forks a worker for each client. The worker's only connected socket with a
+/// name is the one that it has accepted.
+#[cfg(target_os = "linux")]
+pub(crate) fn client_user() -> Option<u32> {
+    use std::os::unix::net::UnixStream;
+
+    use rustix::net::sockopt::socket_peercred;
+    use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
+
+    let (id, _) = nearest_nix()?;
+    let worker = pidfd_open(Pid::from_raw(id.cast_signed())?, PidfdFlags::empty()).ok()?;
+    let mut descriptors = fs::read_dir(format!("/proc/{id}/fd")).ok()?.flatten();
+    descriptors.find_map(|entry| {
+        let number = entry.file_name().to_str()?.parse().ok()?;
+        let copy = pidfd_getfd(&worker, number, PidfdGetfdFlags::empty());
+        let socket = UnixStream::from(copy.ok()?);
+        socket.local_addr().ok()?.as_pathname()?;
+        socket.peer_addr().ok()?;
+        Some(socket_peercred(&socket).ok()?.uid.as_raw())
+    })
+}
+
+#[cfg(not(target_os = "linux"))]
+pub(crate) fn client_user() -> Option<u32> {
+    None
+}
+
 fn age_of_nix() -> Option<Duration> {
+    let (_, process) = nearest_nix()?;
+    let uptime = fs::read_to_string("/proc/uptime").ok()?;
+    let uptime = Duration::try_from_secs_f64(uptime.split(' ').next()?.parse().ok()?);
+    uptime.ok()?.checked_sub(process.started)
+}
+
+/// The nearest ancestor process that is Nix, with its id. There may be scripts between it and this process.
+fn nearest_nix() -> Option<(u32, ProcessStat)> {
     let mut id = std::os::unix::process::parent_id();
     for _ in 0..ANCESTORS_MAX {
         let process = ProcessStat::parse(&fs::read_to_string(format!("/proc/{id}/stat")).ok()?)?;
         if process.is_nix {
-            let uptime = fs::read_to_string("/proc/uptime").ok()?;
-            let uptime = Duration::try_from_secs_f64(uptime.split(' ').next()?.parse().ok()?);
-            return uptime.ok()?.checked_sub(process.started);
+            return Some((id, process));
         }
         id = process.parent;
     }

@@ -237,6 +237,7 @@ impl LocalStore {
     pub(crate) fn flake_command(&self, words: &[&str], flake: &str) -> Command {
         let mut command = nix("nix-command flakes");
         command.args(words).args(&self.options).args(["--", flake]);
+        command.envs(self.build_env.clone());
         command
     }
 
@@ -256,6 +257,7 @@ impl LocalStore {
         for group in arguments.chunks(ARGUMENTS_MAX) {
             let mut command = nix_command("nix-store");
             command.args(words).args(&self.options).args(group);
+            command.envs(self.build_env.clone());
             printed += &run("nix-store", &mut command)?;
         }
         parse_paths(printed.lines().filter(|line| *line != "unknown-deriver"))

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use attic_node_core::config::nix_conf::{assignments, parse_key};
+use attic_node_core::config::nix_conf::{assignments, is_trusted_substituter, parse_key};
 use attic_store::signature::TrustedKeys;
 
 use crate::nix::program::{NixRunError, QUERY_TIMEOUT, nix, output_within};
@@ -137,12 +137,7 @@ impl NixSettings {
     ///
     /// **Source**: `tryNext` in Nix's `substitution-goal.cc`.
     pub(crate) fn skips_signatures(&self, url: &str) -> bool {
-        let is_trusted = |spelling: &str| {
-            let (_, parameters) = spelling.split_once('?').unwrap_or_default();
-            let mut parameters = parameters.split('&');
-            parameters.any(|one| matches!(one, "trusted=1" | "trusted=true" | "trusted=yes"))
-        };
-        self.get("require-sigs") == Some("false") || self.spellings(url).any(is_trusted)
+        self.get("require-sigs") == Some("false") || self.spellings(url).any(is_trusted_substituter)
     }
 
     pub(crate) fn list(&self, name: &str) -> impl Iterator<Item = &str> {

@@ -46,6 +46,7 @@ impl LocalStore {
         let below_root = |path: &str| root.join(path.trim_start_matches('/'));
         Ok(Self {
             options: select(&root),
+            build_env: Vec::new(),
             is_local: true,
             store_dir: store_dir_of_environment(),
             physical_dir: below_root(CHROOT_STORE_DIR),
@@ -78,6 +79,7 @@ impl LocalStore {
         };
         Self {
             options,
+            build_env: Vec::new(),
             is_local: is_local(url),
             // `/nix` may be a link.
             physical_dir: physical_dir.canonicalize().unwrap_or(physical_dir),

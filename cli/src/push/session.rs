@@ -192,6 +192,9 @@ pub(super) async fn request_session(
         reply.quarantined.extend(more.quarantined);
         reply.quarantined_at.extend(more.quarantined_at);
         reply.quarantined_contents.extend(more.quarantined_contents);
+        reply
+            .quarantined_by_pusher
+            .extend(more.quarantined_by_pusher);
         reply.published.extend(more.published);
         reply.untold.extend(more.untold);
         reply.in_cluster.extend(more.in_cluster);

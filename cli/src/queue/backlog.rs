@@ -21,6 +21,11 @@ pub(crate) struct Backlog {
 /// Paths that are pushed together, each once.
 pub(crate) type QueueBatch = BTreeMap<StorePath, QueueEntry>;
 
+/// Whether a batch has builds that are not the CI job's own. [`Backlog::take`] never mixes them with those.
+pub(crate) fn is_of_other_user(batch: &QueueBatch) -> bool {
+    batch.values().any(|entry| entry.is_of_other_user)
+}
+
 impl Backlog {
     pub(crate) fn len(&self) -> usize {
         self.entries.len()
@@ -31,30 +36,39 @@ impl Backlog {
     }
 
     /// Adds a path. An existing entry is kept, unless it has failed and the new entry comes from a build (it names a
-    /// derivation): either the old one was only queued as a reference, or Nix has just built the path again.
+    /// derivation): either the old one was only queued as a reference, or Nix has just built the path again. A CI
+    /// job's own entry also replaces that of another user.
     pub(crate) fn add(&mut self, path: StorePath, entry: QueueEntry) {
         let is_new = self.entries.get(&path).is_none_or(|old| {
-            old.failures > 0
+            let is_built_again = old.failures > 0
                 && entry.derivation.is_some()
-                && (old.derivation.is_none() || entry.failures == 0)
+                && (old.derivation.is_none() || entry.failures == 0);
+            is_built_again || (old.is_of_other_user && !entry.is_of_other_user)
         });
         if is_new {
             self.entries.insert(path, entry);
         }
     }
 
-    /// Removes and returns at most `len_max` due paths, earliest due first.
+    /// Removes and returns at most `len_max` due paths, earliest due first. Other users' builds get batches of
+    /// their own, since other rules apply to them.
     ///
     /// The caller must then [record its failures](Backlog::record_failures) or [put it back](Backlog::put_back).
     pub(crate) fn take(&mut self, now: u64, len_max: usize) -> QueueBatch {
         let due = |(path, entry): (&StorePath, &QueueEntry)| {
             let due = due_at(entry, now);
-            (due <= now).then(|| (due, path.clone()))
+            (due <= now).then(|| (entry.is_of_other_user, due, path.clone()))
         };
         let mut paths: Vec<_> = self.entries.iter().filter_map(due).collect();
         paths.sort();
+        if paths
+            .first()
+            .is_some_and(|(is_of_other_user, ..)| !is_of_other_user)
+        {
+            paths.retain(|(is_of_other_user, ..)| !is_of_other_user);
+        }
         paths.truncate(len_max);
-        let take = |(_, path)| self.entries.remove_entry(&path);
+        let take = |(_, _, path)| self.entries.remove_entry(&path);
         paths.into_iter().filter_map(take).collect()
     }
 
@@ -88,8 +102,12 @@ impl Backlog {
         now: u64,
     ) -> Vec<(StorePath, String)> {
         let mut dropped = Vec::new();
+        let of_reference = QueueEntry {
+            is_of_other_user: is_of_other_user(&batch),
+            ..QueueEntry::new(now)
+        };
         for (path, reason) in failed {
-            let mut entry = batch.remove(&path).unwrap_or_else(|| QueueEntry::new(now));
+            let mut entry = batch.remove(&path).unwrap_or_else(|| of_reference.clone());
             if now.saturating_sub(entry.since) > KEPT_MAX {
                 dropped.push((path, reason));
                 continue;

@@ -13,10 +13,10 @@ pub(crate) fn line_of_member(builds: &UnreplicatedBuilds) -> String {
     line_for(builds, "there")
 }
 
-/// Returns the line about the builds that `--packages-only` has not pushed.
+/// Returns the line about the builds that automatic pushes have left out.
 pub(crate) fn stayed_line(builds: u64) -> String {
     let builds = count(builds, "build");
-    format!("{builds} in the last week, by --packages-only; `attic-node queue list` names them")
+    format!("{builds} in the last week; `attic-node queue list` names them")
 }
 
 fn line_for(builds: &UnreplicatedBuilds, location: &str) -> String {

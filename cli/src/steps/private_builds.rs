@@ -1,6 +1,9 @@
-//! Warns of the two ways by which this machine could publish builds that are made for a private cache: it may push all
-//! of its builds to another cache automatically, or it may let other members fetch them from its Nix store.
+//! Finds the two ways by which this machine could publish builds that are made for a private cache: it may push its
+//! builds to another cache automatically, or it may let other members fetch them from its Nix store.
 
+use std::path::PathBuf;
+
+use attic_node_core::config::data_dir::DataDir;
 use attic_store::CacheName;
 
 use crate::context::Context;
@@ -13,6 +16,7 @@ use crate::ui::Ui;
 pub(crate) mod reserver;
 
 /// The automatic push of all builds of this machine to another cache. The name of that cache may be unknown.
+#[derive(Default)]
 pub(crate) struct AutoPushToOtherCache(Option<CacheName>);
 
 impl AutoPushToOtherCache {
@@ -38,17 +42,11 @@ impl AutoPushToOtherCache {
     }
 }
 
-pub(crate) async fn warn_of_shared_builds(context: &Context, cache: &CacheName) {
-    let Ok(node) = context.own_node_client() else {
-        return;
-    };
-    if let Ok(sharing) = node.sharing().await
-        && are_builds_shared(&sharing.offer)
-    {
-        let ui = &context.ui;
-        ui.warn(format_args!(
-            "this machine shares its builds, so members can fetch these through a public cache until they are in \"{cache}\""
-        ));
-        ui.hint("to prevent that, run `sudo attic-node share pause` first");
+/// The queue's directory of this machine's node, if that shares builds. It withholds those that are reserved there.
+pub(crate) async fn sharing_queue(context: &Context) -> Option<PathBuf> {
+    let sharing = context.own_node_client().ok()?.sharing().await.ok()?;
+    if !are_builds_shared(&sharing.offer) {
+        return None;
     }
+    Some(DataDir::new(context.config().ok()?.data_dir).queue())
 }

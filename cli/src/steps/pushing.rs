@@ -10,24 +10,10 @@ use crate::machine::{hook, service};
 use crate::nix::settings::NixSettings;
 use crate::path_filter::FilterArgs;
 use crate::queue::PushQueue;
-use crate::ui::Ui;
 
 /// Returns the cache to which the system service pushes this machine's builds, if it pushes them.
 pub(crate) fn cache() -> Option<CacheName> {
     pushed_cache(&NixSettings::of_system().ok()?)
-}
-
-/// Warns that this machine pushes or shares its builds without `--packages-only`.
-pub(crate) fn warn_of_configurations(ui: &Ui) {
-    ui.warn("home and system configurations that are built here become readable by the team, with any password in them");
-    let remedy = if service::is_from_module() {
-        "set `services.attic-node.packagesOnly = true`"
-    } else if service::is_set_up() {
-        "run `sudo attic-node install --packages-only`"
-    } else {
-        "push your builds with `attic-node queue run CACHE --packages-only`, which limits shared builds too"
-    };
-    ui.hint(format_args!("to keep them here, {remedy}"));
 }
 
 /// Warns, after pushes were turned off, of builds that are still queued and of a post-build-hook that Nix still runs.

@@ -14,6 +14,7 @@ use crate::args::share::ShareConsentArgs;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::{bytes, count, date};
+use crate::path_filter::FilterArgs;
 use crate::steps::pushing;
 use crate::ui::Ui;
 
@@ -26,20 +27,7 @@ pub(crate) async fn ask_and_set(context: &Context, mut args: ShareConsentArgs) -
         let ui = context.ui.clone();
         args = spawn_blocking(move || ask(&ui, args, &offer)).await?;
     }
-    set(context, args).await?;
-    if args.should_share_store() == Some(true) {
-        warn_of_configurations(context).await?;
-    }
-    Ok(())
-}
-
-/// Warns if the node shares builds without `--packages-only`.
-pub(crate) async fn warn_of_configurations(context: &Context) -> Result<()> {
-    let offer = context.client()?.sharing().await?.offer;
-    if are_builds_shared(&offer) && !offer.packages_only {
-        pushing::warn_of_configurations(&context.ui);
-    }
-    Ok(())
+    set(context, args).await
 }
 
 /// Whether local builds are offered, or will be after a pause.
@@ -81,8 +69,11 @@ pub(crate) fn preview(
     context: &Context,
     args: ShareConsentArgs,
     packages_only: Option<bool>,
+    filter: &FilterArgs,
 ) -> Result<()> {
-    let config = context.config()?;
+    let mut config = context.config()?;
+    let names = filter.exclude.iter().map(ToString::to_string);
+    config.nix_store.exclude.extend(names);
     let configured = &config.nix_store;
     let with_builds = args.share_builds.unwrap_or(configured.share_local_builds);
     if args.share_store.or(args.share_builds).or(configured.share) != Some(true) {
@@ -173,6 +164,6 @@ They can then find out which programs are installed here.
 Share the Nix store?";
 
 const BUILDS_QUESTION: &str = "\
-Members can also fetch what is built here, instead of building it again.
-They can then read all those builds, and trust every user of this machine's Nix.
+Members can also fetch the packages built here, instead of building them again.
+They can then read those packages, and trust every user of this machine's Nix.
 Share builds?";

@@ -1,10 +1,11 @@
-//! Detects the builds of the command that `exec` runs, and no others, and queues them for pushing.
+//! Detects the builds of the command that `exec` runs, or those of `push`, and no others, and queues them in a run.
 //!
 //! If Nix builds in the command's own process, it gets a post-build-hook through the environment. Otherwise the command
 //! reaches the Nix daemon through a proxy socket, which observes the builds. They are queued in the run, and also
 //! reserved with any CI job on the machine, so that the job does not push them.
 
 use std::collections::BTreeSet;
+use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
 use std::{env, mem};
@@ -12,7 +13,6 @@ use std::{env, mem};
 use attic_node_core::auto_push::queue::reservations::ExecReservations;
 use attic_store::StorePath;
 use tokio::net::UnixListener;
-use tokio::process::Command;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::{oneshot, watch};
 use tokio::task::{JoinHandle, spawn_blocking};
@@ -28,6 +28,7 @@ use crate::nix::daemon_proxy::{self, BuildReportChannels, EndedBuild};
 use crate::nix::settings::NixSettings;
 use crate::nix::{LocalStore, QueryExtent};
 use crate::queue::backlog::{QueueBatch, QueueEntry};
+use crate::steps::private_builds::reserver::BuildReserver;
 use crate::ui::{Ui, unix_now};
 use crate::unattended::job::dir::JobDir;
 use crate::unattended::run::PerRunQueues;
@@ -35,6 +36,8 @@ use crate::unattended::run::PerRunQueues;
 pub(crate) mod dir;
 
 pub(crate) struct ExecBuildWatcher {
+    /// The variables that a command needs in order to be watched.
+    pub(crate) env: Vec<(&'static str, OsString)>,
     exec_dir: HookOrSocketDir,
     method: WatchMethod,
 }
@@ -55,14 +58,12 @@ enum WatchMethod {
 }
 
 impl ExecBuildWatcher {
-    /// Sets up `command` for watching. `begun` is given for a private cache, and receives each derivation that starts
-    /// to build, so that the caller can keep the machine's service from pushing it.
+    /// `reserver` is given if the builds are for a private cache, and the machine would otherwise publish them.
     pub(crate) fn start(
         ui: &Ui,
-        command: &mut Command,
         store: &LocalStore,
         run: &PerRunQueues,
-        begun: Option<UnboundedSender<String>>,
+        reserver: Option<&BuildReserver>,
     ) -> Result<Self> {
         let settings = NixSettings::of_user().map_err(CliError::NixSettings)?;
         let reservations: Vec<ExecReservations> =
@@ -72,12 +73,13 @@ impl ExecBuildWatcher {
         }
         let store_url = settings.get("store").unwrap_or("auto");
         let mut config = env::var("NIX_CONFIG").unwrap_or_default();
-        let watcher = if let Some(daemon) = daemon_socket_for(store_url, store) {
+        let mut env = Vec::new();
+        let (exec_dir, method) = if let Some(daemon) = daemon_socket_for(store_url, store) {
             let exec_dir = HookOrSocketDir::for_socket(store)?;
             let socket = exec_dir.dir.join(SOCKET);
             let listener =
                 UnixListener::bind(&socket).map_err(CliError::file("create", &socket))?;
-            command.env("NIX_DAEMON_SOCKET_PATH", &socket);
+            env.push(("NIX_DAEMON_SOCKET_PATH", socket.into()));
             if store_url.starts_with("unix://") {
                 // An explicit socket in `store` would bypass the proxy.
                 config += "\nstore = daemon";
@@ -88,8 +90,8 @@ impl ExecBuildWatcher {
                 run: run.clone(),
                 reservations,
             };
-            let method = queuer.serve(listener, daemon, begun);
-            Self { exec_dir, method }
+            let begun = reserver.map(|reserver| reserver.begun.clone());
+            (exec_dir, queuer.serve(listener, daemon, begun))
         } else {
             let exec_dir = HookOrSocketDir::for_hook(store)?;
             let hook = PerRunHookScript {
@@ -97,7 +99,8 @@ impl ExecBuildWatcher {
                 queue: run.queue.dir().to_owned(),
                 gcroots: store.gcroots(),
                 reservations: reservations.into_iter().map(|dir| dir.0).collect(),
-                is_exclusive: begun.is_some(),
+                is_exclusive: reserver.is_some(),
+                sharing_queue: reserver.and_then(|reserver| reserver.sharing_queue.clone()),
             };
             // Nix runs only one hook, so the script also calls the one that was configured before.
             let next = hook::configured(&settings);
@@ -106,11 +109,14 @@ impl ExecBuildWatcher {
                 .map_err(CliError::file("write", &file))?;
             config += &format!("\n{} = {}", hook::SETTING, file.display());
             let later_script = hook.pass_through_script(next);
-            let method = WatchMethod::Hook { later_script };
-            Self { exec_dir, method }
+            (exec_dir, WatchMethod::Hook { later_script })
         };
-        command.env("NIX_CONFIG", config);
-        Ok(watcher)
+        env.push(("NIX_CONFIG", config.into()));
+        Ok(Self {
+            env,
+            exec_dir,
+            method,
+        })
     }
 
     /// Stops watching. From now on, Nix works for the command's remaining processes as it does without `exec`.

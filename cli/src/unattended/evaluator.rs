@@ -1,4 +1,5 @@
-//! Decides which paths an automatic push may send, out of a batch of builds from the push queue and their closure.
+//! Decides which paths a push may send, out of a batch of builds from the push queue, or the arguments of `push`, and
+//! their closure.
 //!
 //! The [push policy](attic_node_core::auto_push::policy) holds back a build that needs, or was built with, a private or
 //! quarantined path. This module gets those facts from the node, through dry runs of a push. It works in rounds: first
@@ -6,42 +7,73 @@
 //! picks each round's paths, and decides.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use attic_node_core::api::path_filter::UpstreamKeys;
 use attic_node_core::api::quarantine::Quarantine;
 use attic_node_core::api::{PlanPath, PlanRequest, PushPlanReply};
 use attic_node_core::auto_push::policy::attributes::{PathPrivacy, PushOptions, PushTrigger};
-use attic_node_core::auto_push::policy::gather::{AttributeGatherer, PathCacheStatus};
+use attic_node_core::auto_push::policy::gather::{
+    AttributeGatherer, FetchedPathCheck, PathCacheStatus,
+};
 use attic_node_core::auto_push::policy::inputs::{BuildInput, InputGraph};
+use attic_node_core::auto_push::policy::substituters::AnonymousClient;
 use attic_node_core::auto_push::queue::reservations::ExecReservations;
-use attic_store::CacheName;
+use attic_store::{CacheName, PublicKey};
 use tokio::task::spawn_blocking;
 
 use crate::args::flags::CommonPushArgs;
 use crate::client::Client;
+use crate::context::Context;
 use crate::exit::Result;
 use crate::nix::built::StoreMark;
 use crate::nix::{Closure, LocalStore, NixError};
 use crate::push::plan::{PlannedPushPath, SendDecision};
 use crate::push::session::request_dry_run;
 use crate::push::{PushError, dry_run_plan, private};
-use crate::queue::backlog::QueueBatch;
+use crate::queue::backlog::{QueueBatch, is_of_other_user};
 use crate::unattended::evaluation::BatchEvaluation;
-use crate::unattended::substituters;
 
-/// The settings of an unattended push that the decisions depend on.
+/// The settings of a push that the decisions depend on.
 pub(crate) struct PushPolicyEvaluator<'a> {
     pub(super) cache: &'a CacheName,
     pub(super) args: &'a CommonPushArgs,
     pub(crate) store: LocalStore,
-    pub(super) pusher: PushTrigger,
+    trigger: PushTrigger,
+    /// Applies only if the trigger is automatic.
+    pub(crate) packages_only: bool,
+    pub(crate) fetched_check: FetchedPathCheck,
     pub(crate) reservations: Option<ExecReservations>,
     /// The state of the store at the start of a CI job. A path whose privacy the cluster cannot tell is normally held
     /// back. One that the job has made since is pushed, because it comes from no cache and from no earlier job.
     pub(crate) job_start: Option<StoreMark>,
 }
 
-impl PushPolicyEvaluator<'_> {
+impl<'a> PushPolicyEvaluator<'a> {
+    pub(crate) fn new(
+        context: &Context,
+        cache: &'a CacheName,
+        args: &'a CommonPushArgs,
+        store: LocalStore,
+        trigger: PushTrigger,
+    ) -> Self {
+        // A client of a remote node may be unable to read this machine's configuration.
+        let proxies = context.config().map(|config| config.proxies());
+        Self {
+            cache,
+            args,
+            store,
+            trigger,
+            packages_only: true,
+            fetched_check: FetchedPathCheck {
+                client: Arc::new(AnonymousClient::new(proxies.unwrap_or_default())),
+                records: None,
+            },
+            reservations: None,
+            job_start: None,
+        }
+    }
+
     /// Decides for each path of `closure`. `held_back` has the queue's other entries that earlier attempts held back.
     /// Each entry names the inputs that blocked it, which matters once Nix has deleted its derivation.
     pub(super) async fn evaluate(
@@ -53,6 +85,19 @@ impl PushPolicyEvaluator<'_> {
     ) -> Result<BatchEvaluation> {
         let options = self.args.plan_options();
         let (reply, planned) = dry_run_plan(client, self.cache, closure, options).await?;
+        self.evaluate_planned(client, reply, planned, batch, held_back)
+            .await
+    }
+
+    /// Like [`Self::evaluate`], for a closure about which the node has been asked already.
+    pub(crate) async fn evaluate_planned(
+        &self,
+        client: &Client,
+        reply: PushPlanReply,
+        planned: Vec<PlannedPushPath>,
+        batch: &QueueBatch,
+        held_back: &QueueBatch,
+    ) -> Result<BatchEvaluation> {
         // Whether `--exclude` and `--size-max` leave a path out depends on where it is available already.
         let in_cluster = reply.in_cluster.iter().copied().collect();
         let availabilities = planned.iter().map(|planned| planned.located(&in_cluster));
@@ -69,13 +114,21 @@ impl PushPolicyEvaluator<'_> {
             ) && (attributes.is_queued || !self.args.no_closure);
             attributes.is_excluded = attributes.is_missing && exclusions.contains_key(&input.path);
         }
+        let command = if is_of_other_user(batch) {
+            PushTrigger::Queue
+        } else {
+            self.trigger
+        };
         let push = PushOptions {
-            command: self.pusher,
+            command,
             is_public: !reply.is_private,
-            packages_only: self.args.filter.packages_only,
+            packages_only: self.packages_only && command.is_automatic(),
         };
         let mut gatherer = AttributeGatherer::new(inputs, push, UpstreamKeys::for_inputs(&reply));
         gatherer.reservations.clone_from(&self.reservations);
+        gatherer.fetched_check = Some(self.fetched_check.clone());
+        let own_keys = reply.old_public_keys.iter().chain([&reply.public_key]);
+        gatherer.own_keys = own_keys.flat_map(|key| key.parse::<PublicKey>()).collect();
         for (path, entry) in held_back.iter().chain(batch) {
             gatherer.add_queue_entry(path, entry);
         }
@@ -86,15 +139,15 @@ impl PushPolicyEvaluator<'_> {
             gatherer = self.apply_statuses(gatherer, statuses).await?;
             statuses = self.query_round(client, gatherer.next_round()).await?;
         }
-        let mut evaluation = BatchEvaluation {
+        let evaluation = BatchEvaluation {
             decisions: gatherer.decide(),
             reply,
             planned,
             gatherer,
             exclusions,
         };
-        self.check_upstreams(&mut evaluation).await;
-        Ok(evaluation)
+        let store_dir = self.store.store_dir.clone();
+        Ok(spawn_blocking(move || evaluation.check_upstreams(&store_dir)).await?)
     }
 
     /// Stores a round's results, and reads the inputs for the next round from the Nix store.
@@ -112,31 +165,6 @@ impl PushPolicyEvaluator<'_> {
             Ok(gatherer)
         });
         Ok(advanced.await?.map_err(PushError::Inputs)?)
-    }
-
-    /// Looks up seemingly private paths in the upstreams, and decides again. A local build of a path that an upstream
-    /// has too is public, but has no signature to show that.
-    async fn check_upstreams(&self, evaluation: &mut BatchEvaluation) {
-        let candidates = evaluation.upstream_candidates();
-        if candidates.is_empty() {
-            return;
-        }
-        let gatherer = &mut evaluation.gatherer;
-        let mut builds = BTreeMap::new();
-        for index in candidates {
-            builds.insert(index, gatherer.inputs.paths[index].info());
-        }
-        let found = substituters::find_signed(builds, &gatherer.upstream, &self.store.store_dir);
-        for (index, signed) in found.await {
-            gatherer.record_found_upstream(index);
-            // `planned` has only the closure. The higher indexes are build inputs, which are not pushed.
-            if let Some(planned) = evaluation.planned.get_mut(index) {
-                for signature in signed.signatures {
-                    planned.path.info.add_signature(signature);
-                }
-            }
-        }
-        evaluation.decisions = gatherer.decide();
     }
 
     async fn query_round(

@@ -146,7 +146,7 @@ impl CiJob {
         let mut pusher = BatchPusher::new(context, &self.cache, args, PushTrigger::Job, observer)?;
         pusher.evaluator.reservations = Some(self.dir.reservations());
         pusher.evaluator.job_start = self.mark;
-        pusher.excluded = Some(self.run().excluded);
+        self.run().attach(&mut pusher);
         Ok(pusher)
     }
 

@@ -12,6 +12,7 @@ use attic_node_core::auto_push::policy::attributes::{PathKind, PushTrigger};
 use attic_node_core::auto_push::policy::rules::{OmissionReason, PushAction};
 use attic_node_core::auto_push::queue::DirectInputs;
 use attic_node_core::auto_push::queue::hold_back::HoldBackReason;
+use attic_node_core::auto_push::queue::kept_local::KeptBuild;
 use attic_store::{CacheName, PathInfo, StorePath};
 use tokio::task::spawn_blocking;
 
@@ -26,7 +27,7 @@ use crate::push::plan::SendDecision;
 use crate::push::uses::BuildInputReporter;
 use crate::push::{PlanOptions, PlannedPush, PushError, PushEvent, PushObserver};
 use crate::queue::PushQueue;
-use crate::queue::backlog::{Backlog, QueueBatch, QueueEntry, retry_delay};
+use crate::queue::backlog::{Backlog, QueueBatch, QueueEntry, is_of_other_user, retry_delay};
 use crate::sending::{empty_plan, report_private_push, report_too_large, upstream_skip_hint};
 use crate::ui::unix_now;
 use crate::unattended::evaluation::BatchEvaluation;
@@ -41,6 +42,8 @@ pub(crate) struct BatchPusher<'a> {
     /// Collects the excluded paths, for a command that names them at its end.
     pub(crate) excluded: Option<PushQueue>,
     pub(crate) batch_max: usize,
+    /// How many builds have stayed on this machine because they may contain secrets.
+    pub(crate) kept_builds: u64,
     /// Consecutive attempts that pushed nothing.
     failures: u32,
     /// Whether the node has postponed the last batch.
@@ -69,8 +72,8 @@ pub(crate) struct UnsentPaths {
     pub(crate) gone: BTreeSet<StorePath>,
     /// Paths that an `attic-node exec` has reserved, except development shells, which it may omit.
     pub(crate) reserved: Vec<StorePath>,
-    /// Paths that `--packages-only` keeps on this machine, such as dotfiles. They count as `excluded` too.
-    pub(crate) stayed: Vec<StorePath>,
+    /// Builds that may contain secrets, such as dotfiles. They count as `excluded` too.
+    pub(crate) stayed: Vec<KeptBuild>,
     /// How many of the batch's own paths are excluded, not counting their references.
     pub(crate) excluded: u64,
     /// The failed paths that are held back, with their private or quarantined inputs.
@@ -87,17 +90,11 @@ impl<'a> BatchPusher<'a> {
     ) -> Result<BatchPusher<'a>> {
         Ok(BatchPusher {
             context,
-            evaluator: PushPolicyEvaluator {
-                cache,
-                args,
-                store: args.local_store()?,
-                pusher,
-                reservations: None,
-                job_start: None,
-            },
+            evaluator: PushPolicyEvaluator::new(context, cache, args, args.local_store()?, pusher),
             observer,
             excluded: None,
             batch_max: BATCH_MAX,
+            kept_builds: 0,
             failures: 0,
             is_postponed: false,
             last_warning: None,
@@ -201,6 +198,7 @@ impl<'a> BatchPusher<'a> {
         let mut dropped = Vec::new();
         match outcome {
             BatchOutcome::Pushed(unsent) => {
+                self.kept_builds += unsent.stayed.len() as u64;
                 for (path, reason) in backlog.record_failures(batch, unsent.failed, unix_now()) {
                     let ui = &self.context.ui;
                     ui.warn(format_args!(
@@ -258,7 +256,11 @@ impl<'a> BatchPusher<'a> {
         let Some(plan) = self.plan(&client, &evaluation).await? else {
             return Ok(None);
         };
-        self.report(&evaluation, &mut unsent);
+        let excluded = self.report(&evaluation, &mut unsent);
+        // A job's log is no place for the names of another user's dotfiles.
+        if !is_of_other_user(batch) {
+            self.report_excluded(&excluded);
+        }
         self.warn_of_inputs(&evaluation, batch);
         let too_large = report_too_large(&*self.observer, plan.paths());
         unsent.failed.extend(too_large);
@@ -266,8 +268,7 @@ impl<'a> BatchPusher<'a> {
             cache, args, store, ..
         } = &self.evaluator;
         let mut options = args.upload_options(store);
-        if args.filter.packages_only {
-            // A log can show secrets that are in no output, such as the token in a download's URL.
+        if is_of_other_user(batch) {
             options.logs = None;
         }
         for (path, entry) in batch {
@@ -333,8 +334,12 @@ impl<'a> BatchPusher<'a> {
         Ok(None)
     }
 
-    /// Tells the user which paths are excluded or held back, and adds them to `unsent`.
-    fn report(&mut self, evaluation: &BatchEvaluation, unsent: &mut UnsentPaths) {
+    /// Adds the paths that are not sent to `unsent`, and reports those that are held back. Returns the excluded ones.
+    fn report(
+        &mut self,
+        evaluation: &BatchEvaluation,
+        unsent: &mut UnsentPaths,
+    ) -> Vec<(PathInfo, String)> {
         if let Some(hint) = upstream_skip_hint(&evaluation.planned)
             && !self.hinted_upstream_skip
         {
@@ -358,22 +363,17 @@ impl<'a> BatchPusher<'a> {
             } else if let Some(reason) = evaluation.explain_omission(index) {
                 unsent.excluded += u64::from(evaluation.at(index).attributes.is_queued);
                 excluded.push((info.clone(), reason));
-                if self.evaluator.args.filter.packages_only
-                    && let PushAction::LeaveOut(OmissionReason::NoPackage | OmissionReason::Shell) =
-                        decision.action
-                {
-                    unsent.stayed.push(info.path.clone());
-                }
+                unsent.stayed.extend(evaluation.kept_build(index));
             } else if decision.action == PushAction::LeaveOut(OmissionReason::Reserved)
                 && evaluation.at(index).attributes.kind != PathKind::Shell
             {
                 unsent.reserved.push(info.path.clone());
             }
         }
-        self.report_excluded(&excluded);
+        excluded
     }
 
-    /// Warns of uploads that may contain parts of a private path, because they were built with one and are sent anyway.
+    /// Warns of uploads that may contain parts of a private path: their input is tooling, or cannot be found.
     fn warn_of_inputs(&mut self, evaluation: &BatchEvaluation, batch: &QueueBatch) {
         let PushPolicyEvaluator { cache, store, .. } = &self.evaluator;
         let ui = &self.context.ui;
@@ -386,12 +386,6 @@ impl<'a> BatchPusher<'a> {
         }
         for index in (0..evaluation.planned.len()).filter(|index| evaluation.is_uploaded(*index)) {
             let path = &evaluation.at(index).path;
-            if let Some(input) = evaluation.decisions[index].bad_inputs.first() {
-                ui.warn(format_args!(
-                    "{path} was built with {}, which comes from a private cache: whatever it has copied from there is public in \"{cache}\"",
-                    evaluation.at(*input).path
-                ));
-            }
             if evaluation.reply.check_private
                 && !self.warned_of_missing_derivation
                 && let Some(derivation) =
@@ -475,8 +469,8 @@ impl<'a> BatchPusher<'a> {
         held_back
     }
 
-    /// Whether this pusher would keep the private paths in `batch` secret. The node must have privacy checks on for the
-    /// cache (`check_private`), and the policy must upload none of them, except those that the cluster has already.
+    /// Whether this pusher would keep the private paths in `batch` secret. The cache must be public, and the policy
+    /// must upload none of them, except those that the cluster has already.
     async fn would_keep_private(&self, batch: &QueueBatch) -> Result<bool> {
         let mut private = batch.clone();
         private.retain(|_, entry| entry.is_private());
@@ -491,7 +485,7 @@ impl<'a> BatchPusher<'a> {
                 && evaluation.is_uploaded(index)
                 && !evaluation.reply.in_cluster.contains(input.path.hash())
         };
-        Ok(evaluation.reply.check_private && !(0..evaluation.planned.len()).any(discloses))
+        Ok(!evaluation.reply.is_private && !(0..evaluation.planned.len()).any(discloses))
     }
 
     fn warn_once(&mut self, error: &CliError) {

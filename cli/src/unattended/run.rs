@@ -7,6 +7,8 @@
 //! DESTINATION-RANDOM/excluded  the paths that were left out, in the form of a queue
 //! DESTINATION-RANDOM/lost      the derivations whose outputs could not be queued
 //! DESTINATION-RANDOM/owner     locked while a command works on the run
+//! DESTINATION-RANDOM/user      for a CI job, the id of the user whose builds are its own, besides root's
+//! .fetched/                    for all runs, the inputs that Nix has fetched from a cache that may be private
 //! ```
 //!
 //! `DESTINATION` is a hash of the node and the cache. The paths that a run cannot push stay on disk, without any
@@ -20,6 +22,7 @@ use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use attic_node_core::auto_push::policy::fetched::FetchedPathRecords;
 use attic_store::StorePath;
 use tokio::time::timeout;
 
@@ -111,6 +114,25 @@ impl PerRunQueues {
         Some(RunLock { _lock: lock })
     }
 
+    /// Has `pusher` keep its records with this run.
+    pub(crate) fn attach(&self, pusher: &mut BatchPusher<'_>) {
+        pusher.excluded = Some(self.excluded.clone());
+        let records = FetchedPathRecords(self.queue.dir().with_file_name(".fetched"));
+        pusher.evaluator.fetched_check.records = Some(records);
+    }
+
+    pub(crate) fn save_user(&self, user: u32) -> Result<()> {
+        let file = self.queue.dir().join(USER);
+        files::write(&file, user.to_string().as_bytes(), 0o600)
+            .map_err(CliError::file("write", &file))
+    }
+
+    /// The user of a CI job, whose hook sees the builds of all users. `None` for any other run.
+    pub(crate) fn user(&self) -> Option<u32> {
+        let text = fs::read_to_string(self.queue.dir().join(USER)).ok()?;
+        text.parse().ok()
+    }
+
     /// Saves the filter, so that a later run with other options does not push the leftovers that this one excludes.
     pub(crate) fn save_filter(&self, filter: &FilterArgs) -> Result<()> {
         if filter.is_empty() {
@@ -148,6 +170,22 @@ impl PerRunQueues {
 
     pub(crate) fn has_seen_any(&self) -> bool {
         self.seen.read().is_ok_and(|seen| seen.len() > 0)
+    }
+
+    /// Queues paths as the run's own, even if another user has built them.
+    pub(crate) fn add_results(&self, store: &LocalStore, paths: Vec<StorePath>) -> Result<()> {
+        let seen = self.seen.read()?;
+        let mut batch = QueueBatch::new();
+        for path in paths {
+            if seen
+                .entries()
+                .get(&path)
+                .is_none_or(|entry| entry.is_of_other_user)
+            {
+                batch.insert(path, QueueEntry::new(unix_now()));
+            }
+        }
+        self.add(store, &batch)
     }
 
     /// The `built` paths that were never queued.
@@ -238,7 +276,8 @@ impl PerRunQueues {
     }
 
     /// Pushes what is still queued, within `limits`, and returns the number of the run's own paths: those queued since
-    /// the Unix time `started`, except the ones that a nested `exec` has reserved. Fails unless all own paths are in
+    /// the Unix time `started`, except other users' builds and those that a nested `exec` has reserved.
+    /// Fails unless all own paths are in
     /// the cache or excluded, and prints the others. Inherited paths never fail the run.
     pub(crate) async fn push_remaining(
         &self,
@@ -253,7 +292,7 @@ impl PerRunQueues {
         let queued = self.queue.read()?;
         let mut own = BTreeSet::new();
         for (path, entry) in seen.entries().iter().chain(queued.entries()) {
-            if entry.since >= started {
+            if entry.since >= started && !entry.is_of_other_user {
                 own.insert(path.clone());
             }
         }
@@ -402,5 +441,6 @@ pub(crate) fn state_home() -> Option<PathBuf> {
 const REMOVALS_MAX: usize = 5;
 const FILTER: &str = "filter";
 const LOST: &str = "lost";
+const USER: &str = "user";
 /// Digits of the hash with which the name of a run begins.
 const DESTINATION_LEN: usize = 24;

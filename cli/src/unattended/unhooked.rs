@@ -3,13 +3,15 @@
 
 use std::fs::{self, File};
 use std::path::PathBuf;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 
 use crate::exit::{CliError, Result};
 use crate::files;
 use crate::nix::LocalStore;
-use crate::nix::built::StoreMark;
+use crate::nix::built::{BuiltPaths, StoreMark};
 use crate::unattended::run::PerRunQueues;
 
 #[derive(Clone)]
@@ -41,7 +43,7 @@ impl MissedBuildFinder {
         let built = self.store.built_since(self.start, true)?;
         let mut found_derivations = self.run.seen_derivations()?;
         found_derivations.extend(built.values().flatten().cloned());
-        self.run.add(&self.store, &self.run.never_queued(built)?)?;
+        self.queue_missed(built)?;
         // A derivation with a build log but no known output has either failed, or had its outputs deleted. The two look
         // the same, so all such derivations count as lost if Nix has deleted any path unseen.
         if has_gaps {
@@ -76,14 +78,32 @@ impl MissedBuildFinder {
         }
         let built = self.store.built_since(before.mark, false)?;
         let has_gaps = before.has_gaps || self.store.has_deleted_between(before.mark, mark)?;
-        self.run.add(&self.store, &self.run.never_queued(built)?)?;
+        self.queue_missed(built)?;
         let progress = SearchProgress { mark, has_gaps };
         let text = serde_json::json!(progress).to_string();
         files::write(&file, text.as_bytes(), 0o600).map_err(CliError::file("write", &file))?;
         Ok(progress)
     }
 
+    /// Nix registers a build before it runs the hook, and only the hook can tell whose build it is. So the hook gets its
+    /// turn first.
+    fn queue_missed(&self, built: BuiltPaths) -> Result<()> {
+        let deadline = Instant::now() + HOOK_WAIT_MAX;
+        loop {
+            let mut locked = built.clone();
+            locked.retain(|path, _| self.store.is_locked(path));
+            if self.run.never_queued(locked)?.is_empty() || Instant::now() > deadline {
+                return self.run.add(&self.store, &self.run.never_queued(built)?);
+            }
+            sleep(HOOK_POLL_INTERVAL);
+        }
+    }
+
     fn file(&self) -> PathBuf {
         self.run.queue.dir().join("searched")
     }
 }
+
+/// A little longer than the hook may take.
+const HOOK_WAIT_MAX: Duration = Duration::from_secs(12);
+const HOOK_POLL_INTERVAL: Duration = Duration::from_millis(20);

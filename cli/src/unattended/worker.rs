@@ -192,7 +192,7 @@ fn remaining(
 
 /// Updates the backlog after a batch, removes the roots that are no longer needed, and counts for `status` the builds
 /// that will not be pushed: Nix has collected them, they are too old, an `exec` has `reserved` them, or they `stayed`
-/// on this machine because of `--packages-only`.
+/// on this machine because they may contain secrets.
 fn record_outcome(
     pusher: &mut BatchPusher<'_>,
     queue: &PushQueue,
@@ -208,7 +208,8 @@ fn record_outcome(
         .collect();
     if let BatchOutcome::Pushed(unsent) = &outcome {
         let is_build = |path: &&StorePath| builds.contains(*path);
-        queue.record_kept_local(unsent.stayed.iter().filter(is_build));
+        let stayed = unsent.stayed.iter();
+        queue.record_kept_local(stayed.filter(|build| builds.contains(&build.path)));
         let collected = unsent.gone.intersection(&builds).count();
         queue.count_dropped(BuildDropCause::Collected, collected);
         for build in unsent.reserved.iter().filter(is_build) {

@@ -64,8 +64,8 @@ pub fn add_to_module(cache: &str, is_public: bool) -> String {
 }
 
 /// The short version of the README's table.
-pub const WHAT_LEAVES: &str = "What a laptop builds from a `src` goes to the team, and so do the files that its \
-    builds download, with any secret in them. Dotfiles, systems, images and build logs stay.";
+pub const WHAT_LEAVES: &str = "What a laptop builds from a `src` goes to the team, with all that it copies or refers \
+    to. Dotfiles, systems, images, working trees and build logs stay.";
 /// What the members of an office allow each other.
 pub const TRUST: &str = "Members learn which programs the others have, and anybody who can use Nix on one member \
     can run code on all the others.";
@@ -76,5 +76,5 @@ pub const LOOPBACK_ADDRESS: &str = "Only the node's own machine reaches it at th
 pub const NEEDED_PATHS: &str =
     "These paths need what you remove, so Nix could no longer fetch them:";
 
-const OFFICE_OPTIONS: &str = "--share-store --push main --packages-only --build-once";
+const OFFICE_OPTIONS: &str = "--share-store --push main --build-once";
 const LAPTOP_CAP: &str = "--size-cap 50GiB";

@@ -23,11 +23,11 @@ pub struct PathFilter {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct QueuePushTarget {
     pub cache: CacheName,
-    /// The paths that it leaves out.
+    /// The paths that it leaves out. The Nix store offers no path of these names either.
     pub filter: PathFilter,
-    /// Whether it pushes only packages (`--packages-only`). That also limits the builds offered from the Nix store.
+    /// Whether it was given `--packages-only=false`. That also widens the builds offered from the Nix store.
     #[serde(default)]
-    pub packages_only: bool,
+    pub pushes_all_builds: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use attic_p2p::quarantine::QuarantineKind;
 use attic_store::narinfo::Compression;
 use attic_store::{PathInfo, StorePath, StorePathHash};
 use serde::{Deserialize, Serialize};
@@ -103,6 +104,19 @@ pub struct RemoveRequest {
     /// Also marks the paths as bad, which keeps automatic pushes from bringing them back.
     #[serde(default)]
     pub quarantine: bool,
+    /// The quarantined paths were selected by who has pushed them, so a new build may have the same contents.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub by_pusher: bool,
+}
+
+impl RemoveRequest {
+    pub(crate) fn quarantine_kind(&self) -> Option<QuarantineKind> {
+        match (self.quarantine, self.by_pusher) {
+            (false, _) => None,
+            (true, false) => Some(QuarantineKind::Banned),
+            (true, true) => Some(QuarantineKind::Suspect),
+        }
+    }
 }
 
 /// Lists the paths that were pushed to a cache, on any member, with the tokens of one subject.

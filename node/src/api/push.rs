@@ -79,6 +79,9 @@ pub struct PushPlanReply {
     /// For each quarantined path, whether the planned NAR is the one that was quarantined, if that is known.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub quarantined_contents: BTreeMap<StorePathHash, bool>,
+    /// The paths whose planned NAR was quarantined only for who had pushed it. A new build of it may be sent.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub quarantined_by_pusher: BTreeSet<StorePathHash>,
     /// Missing paths that the cluster's cache has with the same contents.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub published: Vec<StorePathHash>,
@@ -101,6 +104,9 @@ pub struct PushPlanReply {
     pub store_dir: String,
     /// Key the cache signs with, text form.
     pub public_key: String,
+    /// The keys that it signed with before.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub old_public_keys: Vec<String>,
     /// The server's chunker parameters; the client must use the same.
     pub chunker_version: u32,
     /// Largest request body in bytes the server takes in this session.

@@ -8,7 +8,7 @@
 //! GET  nix-store/missing                     -> [UnofferedReference]
 //! POST nix-store/private  [hash]             -> 204                 paths that go to a private cache; also for guests
 //! POST nix-store/private-keys  [PublicKey]   -> 204                 keys of private caches; also for guests
-//! GET  queue/stayed                          -> [hash]              builds that `--packages-only` has left out
+//! GET  queue/stayed                          -> [hash]              builds that automatic pushes have left out
 //! POST queue/reservations  PrivateBuildReservation -> 204                 also for guests
 //! ```
 

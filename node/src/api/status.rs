@@ -70,7 +70,7 @@ pub struct NodeStatus {
     /// The builds that were dropped from the queue of automatic pushes in the last seven days.
     #[serde(default)]
     pub dropped_builds: DroppedBuildCounts,
-    /// How many builds of the last seven days were not pushed, because `--packages-only` left them out.
+    /// How many builds of the last seven days were not pushed, because they may contain secrets.
     #[serde(default)]
     pub stayed_builds: u64,
 }

@@ -5,6 +5,7 @@
 //! [`gather`] collects the paths' [`attributes`], and [`rules`] decides from them without I/O.
 
 pub mod attributes;
+pub mod fetched;
 pub mod gather;
 pub mod inputs;
 pub mod kind;
@@ -13,3 +14,5 @@ mod package;
 pub mod packages_only;
 pub mod rebuilt;
 pub mod rules;
+pub mod substituters;
+mod working_tree;

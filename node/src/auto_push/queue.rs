@@ -41,6 +41,9 @@ pub struct QueueEntry {
     /// How long the build took, when that is known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub build_seconds: Option<u32>,
+    /// Whether the build is in a CI job's queue although another user of the machine has started it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_of_other_user: bool,
     /// Attempts in a row that failed because of this path.
     #[serde(default)]
     pub failures: u32,

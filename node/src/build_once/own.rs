@@ -135,7 +135,7 @@ impl ClaimedBuilds {
         let is_pushed = offered_in.is_none();
         let filter = command.push_filter();
         let is_excluded = |path: &StorePath| filter.pattern_for(path).is_some();
-        if is_pushed && outputs.iter().any(is_excluded) {
+        if outputs.iter().any(is_excluded) {
             return None;
         }
         let cache = offered_in.or_else(|| caches.find(command.pushes_to.as_ref()?.as_str()))?;

@@ -225,12 +225,12 @@ sections! {
         /// Paths signed by one of these keys are offered to all members, and accepted from them.
         /// Name only keys of public caches.
         public_keys: Vec<PublicKey> = ListOf(NIXOS_KEY) => list(value::public_key);
-        /// Names of paths that are never offered, without the hash; * stands for any characters.
-        /// While one of them can match no name, nothing is offered.
+        /// Names of paths that are never offered, nor pushed by queue or watch-store, without the
+        /// hash; * stands for any characters. While one of them can match no name, all are left out.
         exclude: Vec<String> = EmptyList => list(value::name_pattern);
         /// Whether to offer source trees, archives, patches and other downloads too.
         share_sources: bool = Text("false") => one(value::switch);
-        /// Whether to sign and offer all paths that any user of this machine has built. The node
+        /// Whether to sign and offer the packages that any user of this machine has built. The node
         /// must be a writer of local-builds-cache. False leaves it to `attic-node share on --builds`.
         share_local_builds: bool = Text("false") => one(value::switch);
         /// The cache that signs local builds, and whose readers may fetch them.

@@ -128,6 +128,38 @@ pub fn trusted_keys(root: &Path) -> Vec<PublicKey> {
         .collect()
 }
 
+/// The substituters that this user's Nix uses, and those that it lets a flake or another user add.
+pub(crate) fn known_substituters() -> Vec<String> {
+    let lines = all_assignments();
+    let mut urls = words(&lines, &URL_SETTINGS, NIXOS_URL);
+    urls.extend(words(&lines, &["trusted-substituters"], ""));
+    urls.into_iter().map(str::to_owned).collect()
+}
+
+/// Whether this user's Nix takes paths without a signature from some substituter.
+pub(crate) fn takes_unsigned_paths() -> bool {
+    let lines = all_assignments();
+    let requires_signatures = words(&lines, &["require-sigs"], "true");
+    let urls = words(&lines, &URL_SETTINGS, NIXOS_URL);
+    matches!(requires_signatures[..], ["false" | "no" | "0"])
+        || urls.into_iter().any(is_trusted_substituter)
+}
+
+/// Whether a substituter's URL makes Nix skip the check of signatures.
+pub fn is_trusted_substituter(url: &str) -> bool {
+    let (_, parameters) = url.split_once('?').unwrap_or_default();
+    let mut parameters = parameters.split('&');
+    parameters.any(|one| matches!(one, "trusted=1" | "trusted=true" | "trusted=yes"))
+}
+
+/// The host after which a key is named by convention, as `cache.nixos.org-1` is.
+pub(crate) fn host_of_key(name: &str) -> &str {
+    match name.rsplit_once('-') {
+        Some((host, number)) if number.parse::<u32>().is_ok() => host,
+        Some(_) | None => name,
+    }
+}
+
 /// Reads a public key as Nix does, which stops at the first `=` and drops the bits of an incomplete byte.
 ///
 /// **Source**: `base64::decode` in Nix's `base-n.cc`.
@@ -166,7 +198,10 @@ fn parse(text: &[u8], file: Option<&Path>, depth: usize, all: &mut Vec<SettingAs
     }
 }
 
+/// Each of these settings has a current and an older name.
+pub(crate) const URL_SETTINGS: [&str; 2] = ["substituters", "binary-caches"];
 pub(crate) const KEY_SETTINGS: [&str; 2] = ["trusted-public-keys", "binary-cache-public-keys"];
+pub(crate) const NIXOS_URL: &str = "https://cache.nixos.org/";
 /// The depth is limited, so that a cycle of includes ends.
 const INCLUDE_DEPTH_MAX: usize = 8;
 

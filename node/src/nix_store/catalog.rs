@@ -85,6 +85,10 @@ impl NixStoreReader for ValidPathCatalog {
         Self::location(self, path)
     }
 
+    fn log_dir(&self) -> PathBuf {
+        self.root.join("nix/var/log/nix")
+    }
+
     fn referrers(&self, paths: &BTreeSet<StorePath>) -> io::Result<BTreeSet<StorePath>> {
         let _guard = self.keep_open();
         let mut referrers = BTreeSet::new();

@@ -44,13 +44,13 @@ pub(super) struct OfferRules {
 impl OfferRules {
     /// `now` is in seconds since 1970.
     pub(super) fn new<'a>(
-        config: &NixStoreConfig,
+        config: NixStoreConfig,
         shares_builds: bool,
         caches: impl IntoIterator<Item = &'a Arc<Cache>>,
         now: u64,
     ) -> Self {
         let mut rules = Self {
-            config: config.clone(),
+            config,
             cache_keys: Vec::new(),
             required_keys: Vec::new(),
             local_builds: None,
@@ -66,7 +66,10 @@ impl OfferRules {
             };
             let scoped_keys = keys.into_iter().map(|key| (key, scope));
             rules.cache_keys.extend(scoped_keys);
-            if shares_builds && config.local_builds_cache == cache.name && cache.secret.is_some() {
+            if shares_builds
+                && rules.config.local_builds_cache == cache.name
+                && cache.secret.is_some()
+            {
                 rules.local_builds = Some(scope);
                 rules.required_keys = cache.settings.require_signed_by.clone();
             }

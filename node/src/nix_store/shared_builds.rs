@@ -1,10 +1,11 @@
 //! Other members can fetch this machine's builds straight from its Nix store. This withholds those that an automatic
-//! push would not send either: development shells, some builds that are not packages (they may contain secrets), and
-//! builds with a private or quarantined input. Blocks on the Nix store.
+//! push would not send either: development shells, builds that are not packages, those for a private cache, and those
+//! from a working tree or from a private or quarantined input. Blocks on the Nix store, and on other caches.
 
 use std::collections::BTreeSet;
 use std::io;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use attic_p2p::ids::CacheId;
 use attic_store::StorePathHash;
@@ -15,6 +16,8 @@ use crate::auto_push::policy::local_builds::{
 };
 use crate::auto_push::policy::packages_only;
 use crate::auto_push::policy::rules::{OmissionReason, PushAction};
+use crate::auto_push::policy::substituters::AnonymousClient;
+use crate::auto_push::queue::reservations::ExecReservations;
 use crate::caches::Cache;
 use crate::caches::privacy::{PrivacySnapshot, PrivacyVersion};
 use crate::config::Config;
@@ -25,6 +28,7 @@ use attic_store::nix_store_reader::NixStoreReader;
 
 pub(super) struct SharedBuildFilter {
     pub(super) queue: PathBuf,
+    anonymous: Arc<AnonymousClient>,
     is_service: bool,
     /// Overrides the machine's `--packages-only`, for the preview of an `install`.
     planned_packages_only: Option<bool>,
@@ -64,6 +68,7 @@ impl SharedBuildFilter {
     pub(super) fn new(config: &Config, planned_packages_only: Option<bool>) -> Self {
         Self {
             queue: DataDir::new(&config.data_dir).queue(),
+            anonymous: Arc::new(AnonymousClient::new(config.proxies())),
             is_service: config.is_system_service(),
             planned_packages_only,
             clean_builds: Mutex::default(),
@@ -75,8 +80,25 @@ impl SharedBuildFilter {
         if self.is_service {
             setting = setting.or_else(packages_only::of_service);
         }
-        setting
-            .unwrap_or_else(|| queue_target(&self.queue).is_some_and(|target| target.packages_only))
+        setting.unwrap_or_else(|| {
+            queue_target(&self.queue).is_none_or(|target| !target.pushes_all_builds)
+        })
+    }
+
+    pub(super) fn evaluator<'a>(
+        &'a self,
+        privacy: &'a PrivacySnapshot,
+        cache: &'a Cache,
+        route: DeliveryRoute,
+    ) -> BuildEvaluator<'a> {
+        BuildEvaluator {
+            privacy,
+            cache,
+            queue: &self.queue,
+            anonymous: &self.anonymous,
+            packages_only: self.is_packages_only(),
+            route,
+        }
     }
 
     /// Whether a push would leave the build out because of its kind. A build that is not a package may be sent only as
@@ -102,7 +124,8 @@ impl SharedBuildFilter {
             let valid = details.to_valid().ok_or(io::ErrorKind::InvalidData)?;
             let path = valid.info.path.clone();
             match evaluate_kind(catalog, self.is_packages_only(), valid)? {
-                PushAction::Send
+                // A download counts as a build only if `nix-store.share-sources` asks for it.
+                PushAction::Send | PushAction::LeaveOut(OmissionReason::Download)
                     if details.entry.path == build.entry.path || is_offered(&details) =>
                 {
                     return Ok(true);
@@ -121,7 +144,8 @@ impl SharedBuildFilter {
         Ok(false)
     }
 
-    /// Whether a build was made with a quarantined path, or one that not all readers of the cache may see.
+    /// Whether a build was made for a private cache, or with a quarantined path, a working tree, or a path that not all
+    /// readers of the cache may see.
     pub(super) fn has_bad_input(
         &self,
         catalog: &ValidPathCatalog,
@@ -133,13 +157,15 @@ impl SharedBuildFilter {
             return false;
         };
         let version = BadInputsVersion::new(privacy, id);
-        // Following the inputs is slow, and without private caches and quarantines none can be bad.
-        if !privacy.has_private_caches() && version.quarantine_times.is_empty() {
-            return false;
-        }
         let Some(valid) = build.to_valid() else {
             return true;
         };
+        let reservations = ExecReservations::of_queue(&self.queue);
+        if cache.settings.public
+            && reservations.covers(&valid.info.path, valid.info.deriver.as_ref())
+        {
+            return true;
+        }
         let key = (*valid.info.path.hash(), build.registered_at);
         let version = Some(version);
         {
@@ -148,15 +174,10 @@ impl SharedBuildFilter {
                 return false;
             }
         }
-        let evaluator = BuildEvaluator {
-            privacy,
-            cache,
-            queue: &self.queue,
-            packages_only: self.is_packages_only(),
-            route: DeliveryRoute::SharedStore,
-        };
+        let evaluator = self.evaluator(privacy, cache, DeliveryRoute::SharedStore);
         let decision = evaluator.evaluate(catalog, valid);
-        if !decision.is_ok_and(|decision| decision.bad_inputs.is_empty()) {
+        if !decision.is_ok_and(|found| found.bad_inputs.is_empty() && found.working_tree.is_none())
+        {
             return true;
         }
         let mut clean_builds = self.clean_builds.lock();

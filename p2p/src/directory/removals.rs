@@ -96,8 +96,7 @@ impl Directory {
         versions
     }
 
-    /// The versions that a new quarantine of a path must name: the live ones, or else the removed or expired ones. A
-    /// checkpoint drops its author's earlier quarantine, so the versions of earlier quarantines are included too.
+    /// The versions that a new quarantine of a path must name: the live ones, or else the removed or expired ones.
     pub fn versions_to_quarantine<L: LogStore>(
         &self,
         log: &L,
@@ -110,8 +109,6 @@ impl Directory {
                 nars.insert(NarTag::of(&record.info.nar_hash));
             }
         }
-        let earlier = self.quarantined_versions(cache, hash);
-        nars.extend(earlier.into_iter().map(|(_, nar)| nar));
         Ok(nars)
     }
 

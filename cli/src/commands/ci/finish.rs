@@ -12,7 +12,6 @@ use crate::client::Client;
 use crate::exit::{CliError, Result, fail_with};
 use crate::format::{chain, count};
 use crate::nix::LocalStore;
-use crate::nix::built::BuiltPaths;
 use crate::sending::{new_observer, print_nothing_built};
 use crate::show::cluster::show_left;
 use crate::signals::interruptible;
@@ -92,19 +91,18 @@ fn explain_no_job(ui: &Ui, dir: &JobDir, identity: &JobIdentity, has_other: bool
 /// Queues the results that exist, and then fails for the others.
 fn queue_results(job: &CiJob, results: &[PathBuf]) -> Result<()> {
     let store = LocalStore::system();
-    let mut found = BuiltPaths::new();
+    let mut found = Vec::new();
     let mut missing = Vec::new();
     for result in results {
         match store.find(result) {
-            Ok(paths) => found.extend(paths.into_iter().map(|path| (path, None))),
+            Ok(paths) => found.extend(paths),
             Err(error) => {
                 let name = result.display();
                 missing.push(format!("not pushed: {name}: {}", chain(&error)));
             }
         }
     }
-    let run = job.run();
-    run.add(&store, &run.never_queued(found)?)?;
+    job.run().add_results(&store, found)?;
     fail_with(missing)
 }
 

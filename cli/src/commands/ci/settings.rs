@@ -4,6 +4,7 @@
 //! restarting a Nix daemon that was started by hand.
 
 use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
 use std::{env, fs};
 
 use attic_node_core::config::data_dir::DataDir;
@@ -66,7 +67,7 @@ pub(super) struct JobPullCache {
 }
 
 /// Makes Nix fetch from `caches`, with the token of `client` where they need one, and queue its builds for the job's push.
-/// If the job pushes to a private cache while the machine pushes all builds to another (`other_pusher`), the builds
+/// If the job pushes to a private cache while the machine pushes or shares its builds (`other_pusher`), the builds
 /// could leak there. The job's hook is then exclusive: it tells the machine's own hook to skip them.
 pub(super) fn add(
     ui: &Ui,
@@ -74,6 +75,7 @@ pub(super) fn add(
     store: &LocalStore,
     client: &Client,
     caches: &[JobPullCache],
+    sharing_queue: Option<PathBuf>,
 ) -> Result<()> {
     let machine = lock_machine(ui)?;
     let mut desired = machine.setup();
@@ -97,6 +99,9 @@ pub(super) fn add(
             other_pusher = AutoPushToOtherCache::find(&settings, &job.cache);
         }
     }
+    if sharing_queue.is_some() {
+        other_pusher.get_or_insert_default();
+    }
     // A daemon that was started by hand keeps its settings, so the hook's script could never be removed again.
     if !job.is_read_only && !daemon::is_run_by_hand() {
         let hook = PerRunHookScript {
@@ -105,6 +110,7 @@ pub(super) fn add(
             gcroots: store.gcroots(),
             reservations: Vec::new(),
             is_exclusive: other_pusher.is_some(),
+            sharing_queue,
         };
         // Nix runs only one hook, so the job's script calls the one that was configured before.
         let next = hook::configured(&settings).filter(|next| !hook::is_of_job(next));

@@ -9,6 +9,7 @@ use std::{env, fs};
 use attic_node_core::api::cluster::ticket_may_write;
 use attic_node_core::api::{JoinRequest, ticket_cluster};
 use attic_store::CacheName;
+use rustix::process::geteuid;
 
 use super::settings::JobPullCache;
 use super::{finish, identity, settings};
@@ -24,7 +25,7 @@ use crate::nix::LocalStore;
 use crate::sending::{check_cache, new_observer};
 use crate::signals::interruptible;
 use crate::steps::joining::{self, JoinOutcome};
-use crate::steps::private_builds::warn_of_shared_builds;
+use crate::steps::private_builds;
 use crate::ui::{Ui, unix_now};
 use crate::unattended::job::CiJob;
 use crate::unattended::job::dir::JobDir;
@@ -118,10 +119,17 @@ async fn register_job(ui: &Ui, store: &LocalStore, job: &mut CiJob) -> Result<()
         finish::clean_up_killed_job(ui, &earlier, store).await?;
     }
     job.run().save_filter(&job.filter)?;
+    job.run().save_user(job_user())?;
     if !job.register()? {
         return Err(CliError::Incomplete(BUSY.to_owned()));
     }
     job.dir.set_failure(&job.identity, None)
+}
+
+/// The id of the user who has run this command or its `sudo`.
+fn job_user() -> u32 {
+    let of_sudo = sudo_user().and_then(|_| env::var("SUDO_UID").ok()?.parse().ok());
+    of_sudo.unwrap_or_else(|| geteuid().as_raw())
 }
 
 /// Whether the earlier job is over. Its processes may survive a kill, as they are outside the job's process group.
@@ -167,11 +175,12 @@ async fn set_up(
     };
     job.url = caches.first().map(|cache| cache.substituter.url.clone());
     job.save()?;
-    settings::add(ui, job, store, &client, &caches)?;
+    let mut sharing_queue = None;
     let mut private = caches.iter().filter(|cache| cache.is_private);
     if private.any(|cache| cache.name == job.cache) {
-        warn_of_shared_builds(context, &job.cache).await;
+        sharing_queue = private_builds::sharing_queue(context).await;
     }
+    settings::add(ui, job, store, &client, &caches, sharing_queue)?;
     if !job.has_node() && context.global_args().ca_file.is_some() {
         ui.hint("Nix does not read --ca-file: it needs that certificate among the system's, or in its daemon's NIX_SSL_CERT_FILE");
     }
@@ -194,7 +203,6 @@ async fn set_up(
         "✅ Nix uses {used} and pushes each build to \"{}\", until `attic-node ci finish`",
         job.cache
     ));
-    ui.note("That includes the builds of other users. On a shared runner, use `attic-node exec` instead.");
     Ok(())
 }
 

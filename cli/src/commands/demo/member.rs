@@ -122,6 +122,7 @@ impl DemoMember {
             dry_run: false,
             force: false,
             quarantine: false,
+            by_pusher: false,
         };
         Ok(self.client.remove(&self.cache, &request).await?.removed)
     }

@@ -23,7 +23,7 @@ pub(super) fn warn_if_not_shared(ui: &Ui, plan: &PlannedPush, args: &PushArgs) {
     {
         ui.warn(format_args!("this push may not reach the team: {why}"));
     }
-    if plan.keeps_logs_local() && !args.send.no_logs {
+    if plan.keeps_logs_local() && args.send.sends_logs() {
         ui.warn("build logs and realisations stay on this node, which may only read the cache: to share them, push to a member that writes it");
     }
 }
@@ -62,9 +62,13 @@ pub(super) fn print_dry_run(
     args: &PushArgs,
     plan: &[PlannedPushPath],
     excluded: &[(PathInfo, String)],
+    held_back: &[(StorePath, String)],
     unusable: &UnusableArguments,
 ) -> Result<()> {
-    for (argument, reason) in &unusable.reasons {
+    let held_back = held_back
+        .iter()
+        .map(|(path, reason)| (path.to_string(), reason.clone()));
+    for (argument, reason) in unusable.reasons.clone().into_iter().chain(held_back) {
         if args.json {
             ui.json(&json!({
                 "event": "path", "path": argument, "status": "fail", "reason": reason,
@@ -110,13 +114,15 @@ pub(super) fn print_result(
     args: &PushArgs,
     tally: DecisionTally,
     failed: &[(StorePath, String)],
+    held_back: &[(StorePath, String)],
     unusable: &UnusableArguments,
     summary: Option<String>,
 ) -> Result<()> {
     let cached = tally.cached;
     let upstream = tally.upstream;
-    let total = tally.send + tally.too_large + unusable.reasons.len() as u64;
-    let missed = (failed.len() + unusable.reasons.len()) as u64;
+    let unplanned = (held_back.len() + unusable.reasons.len()) as u64;
+    let total = tally.send + tally.too_large + unplanned;
+    let missed = failed.len() as u64 + unplanned;
     if args.json {
         ui.json(&json!({
             "event": "done", "pushed": total - missed, "failed": missed,
@@ -137,7 +143,7 @@ pub(super) fn print_result(
     for (argument, reason) in &unusable.reasons {
         ui.note(format_args!("not pushed: {argument}: {reason}"));
     }
-    for (path, reason) in failed {
+    for (path, reason) in failed.iter().chain(held_back) {
         ui.note(format_args!("not pushed: {path}: {reason}"));
     }
     Err(CliError::NotPushed {

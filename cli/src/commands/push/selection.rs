@@ -20,6 +20,8 @@ use crate::nix::{Closure, LocalStore, NixError, QueryExtent};
 pub(super) struct PathSelection {
     pub(super) store: LocalStore,
     pub(super) closure: Closure,
+    /// The paths that the arguments themselves name.
+    pub(super) arguments: BTreeSet<StorePath>,
     pub(super) unusable: UnusableArguments,
 }
 
@@ -41,13 +43,18 @@ struct SelectionOptions {
 }
 
 impl SelectionOptions {
-    /// Resolves one argument to store paths. A flake output is built first, unless a file of that name resolves.
-    fn find_paths(self, store: &LocalStore, argument: &Path) -> Result<Vec<StorePath>, NixError> {
+    /// Resolves one argument to store paths, and returns them and those that the options add. A flake output is built
+    /// first, unless a file of that name resolves.
+    fn find_paths(
+        self,
+        store: &LocalStore,
+        argument: &Path,
+    ) -> Result<(Vec<StorePath>, Vec<StorePath>), NixError> {
         let flake = match FlakeOutput::parse(argument) {
             Some(output) if store.resolve(argument).is_err() => Some(output),
             _ => None,
         };
-        let mut paths = match flake {
+        let paths = match flake {
             Some(output) => store.build(output, self.dry_run)?,
             None => store.find(argument)?,
         };
@@ -55,19 +62,20 @@ impl SelectionOptions {
             let reason = "Nix names no path for it".to_owned();
             return Err(NixError::NotInStore(reason, None));
         }
+        let mut added = Vec::new();
         if self.build_closure {
             let derivations = match flake {
                 Some(output) => store.derivations_of_output(output)?,
                 None => store.derivations_of(&paths)?,
             };
-            paths.extend(store.build_closure(&derivations, self.dry_run)?);
+            added.extend(store.build_closure(&derivations, self.dry_run)?);
         }
         if self.flake_inputs
             && let Some(output) = flake
         {
-            paths.extend(store.flake_inputs(output)?);
+            added.extend(store.flake_inputs(output)?);
         }
-        Ok(paths)
+        Ok((paths, added))
     }
 }
 
@@ -89,7 +97,12 @@ fn has_flake(arguments: &[PathBuf]) -> bool {
     arguments.any(|argument| FlakeOutput::parse(argument).is_some())
 }
 
-pub(super) async fn select(args: &PushArgs, arguments: Vec<PathBuf>) -> Result<PathSelection> {
+/// `store` is the store of `args`, if the caller has opened it already.
+pub(super) async fn select(
+    args: &PushArgs,
+    arguments: Vec<PathBuf>,
+    store: Option<LocalStore>,
+) -> Result<PathSelection> {
     let send = args.send.clone();
     let options = SelectionOptions {
         extent: send.extent(),
@@ -104,7 +117,7 @@ pub(super) async fn select(args: &PushArgs, arguments: Vec<PathBuf>) -> Result<P
                 "--flake-inputs needs a flake among the paths, such as .#default".to_owned(),
             ));
         }
-        match named {
+        match store.or(named) {
             Some(store) => PathSelection::of(store, &arguments, options),
             None => PathSelection::from_system_store(&arguments, options),
         }
@@ -134,22 +147,27 @@ impl PathSelection {
 
     fn of(store: LocalStore, arguments: &[PathBuf], options: SelectionOptions) -> Result<Self> {
         let mut named = BTreeSet::new();
+        let mut selected = BTreeSet::new();
         let mut reasons = BTreeMap::new();
         for argument in arguments {
             match options.find_paths(&store, argument) {
-                Ok(paths) => named.extend(paths),
+                Ok((paths, added)) => {
+                    selected.extend(paths.iter().cloned().chain(added));
+                    named.extend(paths);
+                }
                 Err(error) => {
                     reasons.insert(argument.display().to_string(), chain(&error));
                 }
             }
         }
-        let closure = store.query(&named, options.extent)?;
+        let closure = store.query(&selected, options.extent)?;
         let invalid = closure.invalid.iter();
         reasons.extend(invalid.map(|path| (path.to_string(), INVALID.to_owned())));
         let invalid = !closure.invalid.is_empty();
         Ok(Self {
             store,
             closure,
+            arguments: named,
             unusable: UnusableArguments { reasons, invalid },
         })
     }

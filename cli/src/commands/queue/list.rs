@@ -1,4 +1,4 @@
-//! `queue list`: prints the queued paths, and the builds that `--packages-only` has left out.
+//! `queue list`: prints the queued paths, and the builds that have stayed on this machine.
 
 use attic_node_core::auto_push::queue::kept_local;
 use attic_store::StorePath;
@@ -7,7 +7,7 @@ use serde_json::json;
 use crate::args::unattended::QueueDirArgs;
 use crate::context::Context;
 use crate::exit::Result;
-use crate::format::{count, date};
+use crate::format::{count, date, suffix};
 use crate::nix::LocalStore;
 use crate::queue::PushQueue;
 use crate::queue::backlog::QueueEntry;
@@ -43,14 +43,12 @@ pub(super) async fn print_queued(context: &Context, args: &QueueDirArgs, json: b
     if !stayed.is_empty() {
         let builds = count(stayed.len() as u64, "build");
         ui.note(format_args!(
-            "{builds} stayed on this machine in the last week, by --packages-only:"
+            "{builds} stayed on this machine in the last week:"
         ));
-        ui.notes(
-            stayed
-                .iter()
-                .take(NAMED_MAX)
-                .map(|path| format!("  {path}")),
-        );
+        for (path, reason) in stayed.iter().take(NAMED_MAX) {
+            let reason = suffix(reason.as_ref().map(|reason| format!(": {reason}")));
+            ui.note(format_args!("  {path}{reason}"));
+        }
         if stayed.len() > NAMED_MAX {
             ui.note("  …; add --stayed to list all");
         }
@@ -63,7 +61,8 @@ pub(super) async fn print_stayed(context: &Context, args: &QueueDirArgs, json: b
     let ui = &context.ui;
     // This fails with the usual hint if the queue is missing, or belongs to another user.
     PushQueue::new(context.queue_dir(args)?).read()?;
-    let stayed = find_stayed(context, args).await?;
+    let stayed = find_stayed(context, args).await?.into_iter();
+    let stayed: Vec<String> = stayed.map(|(path, _)| path).collect();
     if json {
         return ui.json(&stayed);
     }
@@ -76,9 +75,12 @@ pub(super) async fn print_stayed(context: &Context, args: &QueueDirArgs, json: b
     Ok(())
 }
 
-/// Returns the store paths in the order of their names. Of a build that an older version has recorded, only the hash is
-/// known.
-async fn find_stayed(context: &Context, args: &QueueDirArgs) -> Result<Vec<String>> {
+/// Returns the store paths with their reasons: first those that have one, and then by name. Of a build that an older
+/// version has recorded, only the hash is known.
+async fn find_stayed(
+    context: &Context,
+    args: &QueueDirArgs,
+) -> Result<Vec<(String, Option<String>)>> {
     let mut builds = kept_local::read(&context.queue_dir(args)?, unix_now());
     // Only the node knows which of them were pushed since, and only for its own queue.
     if !builds.is_empty()
@@ -89,11 +91,14 @@ async fn find_stayed(context: &Context, args: &QueueDirArgs) -> Result<Vec<Strin
         builds.retain(|hash, _| unsent.contains(hash));
     }
     let mut builds: Vec<_> = builds.into_iter().collect();
-    builds.sort_by_cached_key(|(_, path)| path.as_ref().map(|path| path.name().to_owned()));
+    builds.sort_by_cached_key(|(_, build)| {
+        let build = build.as_ref()?;
+        Some((build.reason.is_none(), build.path.name().to_owned()))
+    });
     let store_dir = LocalStore::assumed().store_dir;
-    let texts = builds.into_iter().map(|(hash, path)| match path {
-        Some(path) => path.full(&store_dir),
-        None => hash.to_string(),
+    let texts = builds.into_iter().map(|(hash, build)| match build {
+        Some(build) => (build.path.full(&store_dir), build.reason),
+        None => (hash.to_string(), None),
     });
     Ok(texts.collect())
 }

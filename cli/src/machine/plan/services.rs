@@ -8,8 +8,9 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use attic_node_core::auto_push::policy::packages_only;
+use toml::Value;
 
-use crate::machine::config_text::{self, COPIES, SIZE_CAP, with_setting};
+use crate::machine::config_text::{self, COPIES, EXCLUDE, SIZE_CAP, with_setting};
 use crate::machine::hook::{self, HookKindConstants};
 use crate::machine::job_log;
 use crate::machine::observe::MachineSnapshot;
@@ -52,10 +53,12 @@ pub(super) fn set_up(
     }
     // Any step so far has changed the configuration, program or account, so the services must restart.
     let needs_restart = !steps.is_empty();
-    // The node reads this file whenever it needs it.
+    let mut restarts_pusher = needs_restart;
+    // The node reads this file whenever it needs it, and the pusher as it starts.
     if let Some(is_on) = desired.packages_only
         && current.packages_only != Some(is_on)
     {
+        restarts_pusher = true;
         steps.push(SetupStep::write(
             packages_only::FILE,
             format!("{is_on}\n"),
@@ -68,7 +71,6 @@ pub(super) fn set_up(
     }
     let has_new_filter = desired.push_filter != current.push_filter;
     let is_pusher_due = updates_files || desired.pusher != current.pusher || has_new_filter;
-    let mut restarts_pusher = needs_restart;
     if is_pusher_due && let Some(cache) = &desired.pusher {
         let filter = &desired.push_filter;
         let text = unit::pusher_text(manager, program(services), cache, filter, data);
@@ -401,6 +403,7 @@ fn write_config(
     if desired.has_upstream == current.has_upstream
         && desired.copies.is_none()
         && desired.size_cap.is_none()
+        && desired.exclude.is_empty()
         && (old.is_some() || desired.service != Some(ServiceGoal::Running))
     {
         return Vec::new();
@@ -415,12 +418,22 @@ fn write_config(
             "let Nix ask cache.nixos.org itself again"
         }));
     }
-    for ((table, key), value) in [(COPIES, &desired.copies), (SIZE_CAP, &desired.size_cap)] {
+    let mut names = config_text::excluded_names(&text);
+    for name in &desired.exclude {
+        if !names.contains(name) {
+            names.push(name.clone());
+        }
+    }
+    for ((table, key), value) in [
+        (COPIES, desired.copies.clone().map(Value::from)),
+        (SIZE_CAP, desired.size_cap.clone().map(Value::from)),
+        (EXCLUDE, (!desired.exclude.is_empty()).then(|| names.into())),
+    ] {
         let Some(value) = value else { continue };
-        match with_setting(&text, (table, key), value) {
+        match with_setting(&text, (table, key), &value) {
             Some(edited) => text = edited,
             None => steps.push(SetupStep::LeaveToOperator(format!(
-                "set {table}.{key} to \"{value}\" in {CONFIG}, and run this command again"
+                "set {table}.{key} to {value} in {CONFIG}, and run this command again"
             ))),
         }
     }
@@ -453,17 +466,16 @@ fn remove_config(observed: &MachineSnapshot, is_purge: bool) -> Vec<SetupStep> {
 
 /// Whether `text` is the default configuration with the edits of `install`, which were made in either order.
 fn has_only_install_settings(text: &str) -> bool {
-    [[COPIES, SIZE_CAP], [SIZE_CAP, COPIES]].iter().any(|keys| {
-        let edited =
-            keys.iter().try_fold(
-                CONFIG_TEXT.to_owned(),
-                |edited, key| match config_text::setting(text, *key) {
-                    Some(value) => with_setting(&edited, *key, &value),
-                    None => Some(edited),
-                },
-            );
-        edited.as_deref() == Some(text)
-    })
+    // Each `install` appends its tables, so they may have any order.
+    let mut keys = [COPIES, SIZE_CAP, EXCLUDE];
+    keys.sort_by_key(|(table, _)| text.find(&format!("\n[{table}]")));
+    let mut edited = CONFIG_TEXT.to_owned();
+    for key in keys {
+        if let Some(value) = config_text::value(text, key) {
+            edited = with_setting(&edited, key, &value).unwrap_or_default();
+        }
+    }
+    edited == text
 }
 
 fn copy_program(services: &ServicesState) -> Vec<SetupStep> {

@@ -25,6 +25,8 @@ fn signed(number: u64, key: &SecretKey, message: Option<&[u8]>) -> LocalPath {
 
 fn session(missing: &[u64], keys: &[&SecretKey]) -> PushPlanReply {
     PushPlanReply {
+        quarantined_by_pusher: Default::default(),
+        old_public_keys: Vec::new(),
         is_private: false,
         wait_because: None,
         lacks_signer: false,

@@ -1,10 +1,11 @@
-//! Reserves the builds that `exec` pushes to a private cache, so that the machine's service, which may push every build
-//! to a public cache, leaves them out.
+//! Reserves the builds that `exec` or `push` makes for a private cache, so that the machine's service and its shared Nix
+//! store, which may give every package to the readers of a public cache, leave them out.
 //!
 //! If Nix builds in the command's own process, the service's post-build-hook sees the reservation in its environment.
 //! Under a Nix daemon it cannot, so the service's node is told of each build as it begins.
 
 use std::mem;
+use std::path::PathBuf;
 
 use attic_node_core::api::sharing::PrivateBuildReservation;
 use attic_node_core::auto_push::queue::reservations::RENEW_EVERY;
@@ -17,26 +18,32 @@ use tokio::time::sleep;
 use crate::context::Context;
 use crate::format::chain;
 use crate::nix::settings::NixSettings;
-use crate::steps::private_builds::{AutoPushToOtherCache, warn_of_shared_builds};
+use crate::steps::private_builds::{AutoPushToOtherCache, sharing_queue};
 
 /// A task that tells the service's node which builds are reserved, so that the service does not push them.
 pub(crate) struct BuildReserver {
     /// Receives the derivation of each build that begins.
     pub(crate) begun: UnboundedSender<String>,
+    /// See [`sharing_queue`].
+    pub(crate) sharing_queue: Option<PathBuf>,
     stop: oneshot::Sender<()>,
     task: JoinHandle<()>,
 }
 
 impl BuildReserver {
-    /// Warns if the builds would still become public. Returns `None` if nothing else would push them.
+    /// Warns if the builds would still become public. Returns `None` if nothing else would publish them.
     pub(crate) async fn start(context: &Context, cache: &CacheName) -> Option<Self> {
-        warn_of_shared_builds(context, cache).await;
-        let other = AutoPushToOtherCache::find(&NixSettings::of_user().unwrap_or_default(), cache)?;
+        let sharing_queue = sharing_queue(context).await;
+        let other = AutoPushToOtherCache::find(&NixSettings::of_user().unwrap_or_default(), cache);
+        if other.is_none() && sharing_queue.is_none() {
+            return None;
+        }
         let mut reservations = PrivateBuildReservation {
             exec: std::process::id().into(),
             ..PrivateBuildReservation::default()
         };
         if let Err(cause) = send(context, &mut reservations).await {
+            let other = other.unwrap_or_default();
             let reason = format!("its node cannot be told to leave them out: {cause}");
             other.warn(&context.ui, &reason);
             context.ui.hint(
@@ -47,7 +54,12 @@ impl BuildReserver {
         let (stop, stopped) = oneshot::channel();
         let sending = send_all(context.clone(), reservations, derivations, stopped);
         let task = tokio::spawn(sending);
-        Some(Self { begun, stop, task })
+        Some(Self {
+            begun,
+            sharing_queue,
+            stop,
+            task,
+        })
     }
 
     pub(crate) async fn stop(self) {

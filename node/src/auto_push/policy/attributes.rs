@@ -8,9 +8,17 @@ pub enum PushTrigger {
     Queue,
     /// `watch-store`, which pushes the paths that appear in the Nix store, and so queues sources too.
     StoreWatcher,
-    /// `exec` or `ci`, which push what one command or CI job builds. Their user names both the build and the cache, so
-    /// a private input only causes a warning.
+    /// `exec` or `ci`, which push all that one command or CI job builds.
     Job,
+    /// `push`. Its arguments count as queued, and are sent whatever they are.
+    Manual,
+}
+
+impl PushTrigger {
+    /// Whether the paths leave the machine although no user has asked for them.
+    pub fn is_automatic(self) -> bool {
+        matches!(self, Self::Queue | Self::StoreWatcher)
+    }
 }
 
 /// The properties of a push that apply to all of its paths.
@@ -18,7 +26,7 @@ pub enum PushTrigger {
 pub struct PushOptions {
     pub command: PushTrigger,
     pub is_public: bool,
-    /// Whether `--packages-only` is set, which leaves out other builds unless a sent path refers to them.
+    /// Whether only packages are sent, with what they refer to.
     pub packages_only: bool,
 }
 
@@ -41,6 +49,10 @@ pub struct PathAttributes {
     pub is_used_by_shell: bool,
     /// Whether it has a signature. A source without one has never left this machine.
     pub is_signed: bool,
+    /// Whether Nix has fetched it from a binary cache.
+    pub is_fetched: bool,
+    /// The file that makes this [`PathKind::Tree`] somebody's working tree, such as `.git` or `.env`.
+    pub personal_file: Option<String>,
     /// Whether it comes from a private cache.
     pub privacy: PathPrivacy,
     /// Whether the cache has quarantined it.
@@ -117,7 +129,7 @@ impl NoPackageReason {
     }
 }
 
-/// Whether a path comes from a private cache, according to the node.
+/// Whether a path comes from a private cache.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum PathPrivacy {
     /// The cache's readers may see it.
@@ -125,7 +137,9 @@ pub enum PathPrivacy {
     Public,
     /// No member that is online can tell.
     Unknown,
-    /// A private cache has stored or signed it.
+    /// Nix has fetched it, and a cache that may serve it to anybody does not answer.
+    Unconfirmed,
+    /// A private cache has stored or signed it, or Nix has fetched it and no cache serves it without a login.
     Private {
         /// Whether such a cache has it now.
         is_stored: bool,
@@ -142,4 +156,6 @@ pub enum QuarantineMatch {
     OtherBytes,
     /// The quarantined contents were these bytes, or may have been.
     TheseBytes,
+    /// Nix has built the path again, and got the very bytes that were found to be bad.
+    Reproduced,
 }

@@ -1,5 +1,6 @@
 //! Gathers the [`PathAttributes`] from which an automatic push decides what to send. It must not publish a build that
-//! was made with a private or quarantined path, so inputs are gathered too. Blocks on the Nix store.
+//! was made with a private or quarantined path, so inputs are gathered too. Blocks on the Nix store, and on
+//! other caches.
 //!
 //! It works in rounds. The caller looks up the paths of a round at the node, by a request or directly, and passes a
 //! [`PathCacheStatus`] for each. The next round is the inputs of the paths that neither the cache nor an upstream has
@@ -7,19 +8,24 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
+use std::sync::Arc;
 
-use attic_store::StorePath;
+use attic_store::{PathInfo, StoreDir, StorePath, TrustedKeys};
+use url::Url;
 
 use crate::api::path_filter::UpstreamKeys;
 use crate::api::quarantine::Quarantine;
 use crate::auto_push::policy::attributes::{
     PathAttributes, PathKind, PathPrivacy, PushOptions, PushTrigger, QuarantineMatch,
 };
+use crate::auto_push::policy::fetched::{FetchedPathRecords, is_fetched};
 use crate::auto_push::policy::inputs::{BuildInput, InputGraph};
 use crate::auto_push::policy::kind::PathClassifier;
 use crate::auto_push::policy::rules::{PushDecision, decide};
+use crate::auto_push::policy::substituters::{AnonymousClient, OpenAccess};
 use crate::auto_push::queue::QueueEntry;
 use crate::auto_push::queue::reservations::ExecReservations;
+use crate::config::nix_conf::takes_unsigned_paths;
 use attic_store::nix_store_reader::NixStoreReader;
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -31,6 +37,20 @@ pub struct PathCacheStatus {
     pub quarantine: Option<Quarantine>,
 }
 
+/// The means to find out whether the paths that Nix has fetched are public.
+#[derive(Clone)]
+pub struct FetchedPathCheck {
+    pub client: Arc<AnonymousClient>,
+    pub records: Option<FetchedPathRecords>,
+}
+
+/// A fetched path that no cache was seen to serve to anybody.
+pub struct UnservedPath {
+    pub info: PathInfo,
+    /// A cache that may serve it, but did not answer.
+    pub silent_cache: Option<Url>,
+}
+
 /// Collects the attributes for one push. Call `apply_lookups` until `next_round` is empty, then `finish` and `decide`.
 pub struct AttributeGatherer {
     /// All paths with their attributes: first the closure of the push, then the build inputs that were found so far.
@@ -39,6 +59,12 @@ pub struct AttributeGatherer {
     pub upstream: UpstreamKeys,
     /// The builds that `exec` or `ci` has reserved to push itself, perhaps to a private cache.
     pub reservations: Option<ExecReservations>,
+    /// Without this, a fetched path is private only if the node says so.
+    pub fetched_check: Option<FetchedPathCheck>,
+    /// The keys of the cache that is pushed to. Its readers could get what these have signed.
+    pub own_keys: TrustedKeys,
+    /// The paths that `fetched_check` has found, by their index.
+    pub unserved: BTreeMap<usize, UnservedPath>,
     push: PushOptions,
     /// The number of paths at the start of `inputs` that are the closure of the push.
     closure_len: usize,
@@ -53,6 +79,9 @@ impl AttributeGatherer {
             closure_len: inputs.paths.len(),
             next_round: 0..inputs.paths.len(),
             reservations: None,
+            fetched_check: None,
+            own_keys: TrustedKeys::default(),
+            unserved: BTreeMap::new(),
             entries: BTreeMap::new(),
             inputs,
             upstream,
@@ -80,16 +109,24 @@ impl AttributeGatherer {
         lookups: Vec<PathCacheStatus>,
     ) -> Result<(), S::Error> {
         let round = self.next_round.clone();
+        let takes_unsigned = takes_unsigned_paths();
         for (path, lookup) in self.inputs.paths[round.clone()].iter_mut().zip(lookups) {
+            // The user publishes an argument of `push` knowingly, with all that its build has copied.
+            if self.push.command == PushTrigger::Manual && path.attributes.is_queued {
+                path.attributes.is_published = true;
+                continue;
+            }
+            // Nix calls its post-build-hook for remote builds too.
+            let entry = self.entries.get(&path.path);
+            let is_hooked = entry.is_some_and(|entry| entry.derivation.is_some());
+            if !is_hooked && let Some(valid) = &path.valid {
+                path.attributes.is_fetched = is_fetched(store, valid, takes_unsigned);
+            }
             path.attributes.privacy = lookup.privacy;
             path.attributes.is_published = lookup.is_published || path.is_from(&self.upstream);
             if let Some(quarantine) = lookup.quarantine {
                 // A path that was built again after its quarantine may be sent. Its queue entry helps to show that.
-                let entry = if path.attributes.is_queued {
-                    self.entries.get(&path.path)
-                } else {
-                    None
-                };
+                let entry = entry.filter(|_| path.attributes.is_queued);
                 path.attributes.quarantined =
                     QuarantineMatch::compare(quarantine, path.valid.as_deref(), entry);
             }
@@ -98,12 +135,83 @@ impl AttributeGatherer {
                 path.attributes.is_reserved = is_reserved;
             }
         }
+        self.check_fetched(store, round.clone());
         self.next_round = self.inputs.follow_inputs(store, round)?;
         Ok(())
     }
 
+    /// Marks each fetched path of a round as published if a cache serves it without a login, and else as private.
+    fn check_fetched(&mut self, store: &impl NixStoreReader, round: Range<usize>) {
+        // A private cache may get private paths, but `watch-store` also sends public ones that are no packages.
+        let is_needed = self.push.is_public
+            || (self.push.command == PushTrigger::StoreWatcher && self.push.packages_only);
+        let Some(check) = self.fetched_check.clone().filter(|_| is_needed) else {
+            return;
+        };
+        let store_dir = store.store_dir();
+        let (indices, infos): (Vec<usize>, Vec<PathInfo>) = round
+            .filter_map(|index| Some((index, self.fetched_from_others(index, &check)?)))
+            .filter(|(_, info)| {
+                let fingerprint = info.fingerprint(&store_dir);
+                self.own_keys
+                    .verify(&fingerprint, &info.signatures)
+                    .is_none()
+            })
+            .unzip();
+        let answers = check.client.access_to(&infos, &store_dir);
+        for ((index, info), access) in indices.into_iter().zip(infos).zip(answers) {
+            let attributes = &mut self.inputs.paths[index].attributes;
+            let silent_cache = match access {
+                OpenAccess::Served => {
+                    attributes.is_published = true;
+                    attributes.privacy = PathPrivacy::Public;
+                    if let Some(records) = &check.records {
+                        records.remove(&info.path);
+                    }
+                    continue;
+                }
+                _ if !self.push.is_public => continue,
+                OpenAccess::Refused => None,
+                OpenAccess::Unanswered(cache) => Some(cache),
+            };
+            attributes.privacy = match silent_cache {
+                Some(_) => PathPrivacy::Unconfirmed,
+                None => PathPrivacy::Private { is_stored: true },
+            };
+            if let Some(records) = &check.records {
+                records.add(&info);
+            }
+            self.unserved
+                .insert(index, UnservedPath { info, silent_cache });
+        }
+    }
+
+    /// Nix's record of a path that it has fetched, and perhaps deleted since. `None` if its privacy is settled.
+    fn fetched_from_others(&self, index: usize, check: &FetchedPathCheck) -> Option<PathInfo> {
+        let path = &self.inputs.paths[index];
+        let attributes = &path.attributes;
+        if attributes.is_published || matches!(attributes.privacy, PathPrivacy::Private { .. }) {
+            return None;
+        }
+        if path.valid.is_some() {
+            return attributes.is_fetched.then(|| path.info());
+        }
+        let info = check.records.as_ref()?.find(&path.path)?;
+        let mut signatures = info.signatures.iter();
+        let is_upstream = signatures.any(|signature| self.upstream.has_name(signature.key_name()));
+        (!is_upstream).then_some(info)
+    }
+
     /// Adds the attributes that come from the Nix store. Call it after the last round.
     pub fn finish<S: NixStoreReader>(&mut self, store: &S) -> Result<(), S::Error> {
+        // The kinds of its paths only excuse a `push` for what is private or quarantined, and reading them takes time.
+        let is_harmless = |path: &BuildInput| {
+            path.attributes.privacy == PathPrivacy::Public
+                && path.attributes.quarantined == QuarantineMatch::No
+        };
+        if self.push.command == PushTrigger::Manual && self.inputs.paths.iter().all(is_harmless) {
+            return Ok(());
+        }
         let entries = self.entries.values();
         let blockers: BTreeSet<_> = entries.flat_map(|entry| entry.held_for.keys()).collect();
         let mut classifier = PathClassifier::for_inputs(store, &self.inputs);
@@ -121,22 +229,57 @@ impl AttributeGatherer {
                 classifier.classify(path);
             }
         }
-        // A job sends all files of a development shell and `--packages-only` sends none, so neither needs this search.
-        if self.push.command != PushTrigger::Job && !self.push.packages_only {
+        // Other pushes send either all files of a development shell or none, and so do not need this search.
+        if self.push.command.is_automatic() && !self.push.packages_only {
             self.find_files_of_shells(store, classifier)?;
         }
         self.verify_upstream_signatures(store);
         Ok(())
     }
 
-    /// Records that the caller has found this path signed at a public upstream. Its build inputs then no longer matter,
-    /// unless its local contents are unknown and so cannot be compared with the upstream's.
-    pub fn record_found_upstream(&mut self, index: usize) {
-        let path = &mut self.inputs.paths[index];
-        path.attributes.privacy = PathPrivacy::Public;
-        path.attributes.is_published = true;
-        if path.valid.is_some() {
-            path.attributes.inputs.clear();
+    /// Looks up paths that seem private in the public upstreams, and returns the signed metadata of those that are there.
+    /// A local build of a path that an upstream has too is public, but has no signature to show that.
+    pub fn find_upstream(
+        &mut self,
+        store_dir: &StoreDir,
+        indices: &BTreeSet<usize>,
+    ) -> BTreeMap<usize, PathInfo> {
+        let Some(check) = &self.fetched_check else {
+            return BTreeMap::new();
+        };
+        let paths = &mut self.inputs.paths;
+        // The caches have just been asked for the others.
+        let indices = indices
+            .iter()
+            .filter(|index| !self.unserved.contains_key(index));
+        let infos: Vec<PathInfo> = indices.clone().map(|index| paths[*index].info()).collect();
+        let is_signed = |served: &PathInfo| self.upstream.has_signed(served, store_dir);
+        let infos: Vec<&PathInfo> = infos.iter().collect();
+        let mut found = BTreeMap::new();
+        for (&index, signed) in indices.zip(check.client.find(&infos, store_dir, &is_signed)) {
+            let Some(signed) = signed else { continue };
+            let path = &mut paths[index];
+            path.attributes.privacy = PathPrivacy::Public;
+            path.attributes.is_published = true;
+            // Its inputs no longer matter, unless its local contents are unknown and so could not be compared.
+            if path.valid.is_some() {
+                path.attributes.inputs.clear();
+            }
+            found.insert(index, signed);
+        }
+        found
+    }
+
+    /// Says why the path at `index` stays on this machine, given the working tree at index `tree` that it depends on.
+    pub fn explain_working_tree(&self, index: usize, tree: usize) -> String {
+        let BuildInput {
+            path, attributes, ..
+        } = &self.inputs.paths[tree];
+        let file = attributes.personal_file.as_deref().unwrap_or_default();
+        if index == tree {
+            format!("it is a working tree, with the file {file}")
+        } else {
+            format!("it comes from the working tree {path}, which has the file {file}")
         }
     }
 

@@ -299,6 +299,10 @@ mod tests {
             PathBuf::new()
         }
 
+        fn log_dir(&self) -> PathBuf {
+            PathBuf::new()
+        }
+
         fn referrers(&self, _: &BTreeSet<StorePath>) -> Result<BTreeSet<StorePath>, Infallible> {
             Ok(BTreeSet::new())
         }

@@ -8,9 +8,10 @@ use std::{fs, io};
 
 use attic_store::{PathInfo, StorePath};
 
-use crate::auto_push::policy::attributes::{NoPackageReason, PathAttributes, PathKind};
+use crate::auto_push::policy::attributes::{NoPackageReason, PathKind};
 use crate::auto_push::policy::inputs::{BuildInput, InputGraph};
 use crate::auto_push::policy::package::{PackageDetector, is_directory};
+use crate::auto_push::policy::working_tree::find_personal_file;
 use attic_store::derivation::{fixed_output_path, inputs, is_shell, prefers_local};
 use attic_store::nix_store_reader::{NixStoreReader, ValidPath};
 
@@ -57,21 +58,17 @@ impl<'a, S: NixStoreReader> PathClassifier<'a, S> {
             (None, None) => PathKind::OtherBuild(NoPackageReason::MissingDerivation),
         };
         input.attributes.kind = kind;
+        if kind == PathKind::Tree {
+            input.attributes.personal_file = find_personal_file(&self.store.location(&input.path));
+        }
         input.attributes.is_small_text = is_text;
         input.attributes.is_empty = valid.is_some_and(|valid| self.is_empty(&valid.info));
         // A build is tooling only if it was made from tooling and public paths, so all its inputs must be known.
         input.attributes.may_be_tooling = match kind {
-            PathKind::Source => is_text && !is_added_by_hand,
+            PathKind::Source => is_text && !is_added_by_hand && !input.attributes.is_fetched,
             PathKind::Package | PathKind::OtherBuild(_) => is_text && input.are_inputs_known,
             PathKind::Tree | PathKind::Download | PathKind::Shell => false,
         };
-    }
-
-    /// The kind of a valid path, and the attributes that depend on its files.
-    pub fn attributes_of(&mut self, valid: ValidPath) -> PathAttributes {
-        let mut input = InputGraph::from_paths(vec![valid]).paths.swap_remove(0);
-        self.classify(&mut input);
-        input.attributes
     }
 
     /// The kind of all outputs of a derivation, whether they are built or not.

@@ -1,17 +1,20 @@
 //! Decides inside the node whether a build of this machine may be published, with the same rules as the service that
-//! pushes the queue of new builds. They keep back development shells, and builds with a private or quarantined input.
-//! Unlike that service, the node looks the inputs up directly. Blocks on the Nix store.
+//! pushes the queue of new builds. Unlike that service, the node looks the inputs up directly. Blocks on the Nix
+//! store, and on other caches.
 
 use std::fs;
 use std::path::Path;
+use std::sync::Arc;
 
 use attic_p2p::ids::CacheId;
 
 use crate::api::path_filter::{QueuePushTarget, UpstreamKeys};
 use crate::auto_push::policy::attributes::{PathPrivacy, PushOptions, PushTrigger};
-use crate::auto_push::policy::gather::{AttributeGatherer, PathCacheStatus};
+use crate::auto_push::policy::fetched::FetchedPathRecords;
+use crate::auto_push::policy::gather::{AttributeGatherer, FetchedPathCheck, PathCacheStatus};
 use crate::auto_push::policy::inputs::{BuildInput, InputGraph};
 use crate::auto_push::policy::rules::{PushAction, PushDecision};
+use crate::auto_push::policy::substituters::AnonymousClient;
 use crate::auto_push::queue::TARGET_FILE;
 use crate::auto_push::queue::reservations::ExecReservations;
 use crate::caches::Cache;
@@ -32,6 +35,7 @@ pub(crate) struct BuildEvaluator<'a> {
     pub(crate) cache: &'a Cache,
     /// The directory of the service's queue.
     pub(crate) queue: &'a Path,
+    pub(crate) anonymous: &'a Arc<AnonymousClient>,
     pub(crate) packages_only: bool,
     pub(crate) route: DeliveryRoute,
 }
@@ -50,10 +54,12 @@ impl BuildEvaluator<'_> {
             ..push_options(self.packages_only)
         };
         let mut gatherer = AttributeGatherer::new(queued(build), push, upstream);
-        if self.route == DeliveryRoute::Queue {
-            // The service skips the builds that `attic-node exec` has reserved to push itself. A shared store does not.
-            gatherer.reservations = Some(ExecReservations::of_queue(self.queue));
-        }
+        gatherer.reservations = Some(ExecReservations::of_queue(self.queue));
+        gatherer.own_keys = self.cache.own_keys.clone();
+        gatherer.fetched_check = Some(FetchedPathCheck {
+            client: Arc::clone(self.anonymous),
+            records: Some(FetchedPathRecords::of_queue(self.queue)),
+        });
         // Each round looks up the inputs that the last one found. Round one is the build, which the caller checks.
         let mut lookups = vec![PathCacheStatus::default()];
         while !lookups.is_empty() {
@@ -116,6 +122,22 @@ pub(crate) fn evaluate_kind<S: NixStoreReader>(
     );
     gatherer.finish(store)?;
     Ok(gatherer.decide()[0].action)
+}
+
+/// Gathers what the Nix store alone says about a build, which is the first path, and about its inputs.
+pub fn gather_offline<S: NixStoreReader>(
+    store: &S,
+    build: ValidPath,
+    packages_only: bool,
+    upstream: UpstreamKeys,
+) -> Result<AttributeGatherer, S::Error> {
+    let mut gatherer = AttributeGatherer::new(queued(build), push_options(packages_only), upstream);
+    while !gatherer.next_round().is_empty() {
+        let lookups = vec![PathCacheStatus::default(); gatherer.next_round().len()];
+        gatherer.apply_lookups(store, lookups)?;
+    }
+    gatherer.finish(store)?;
+    Ok(gatherer)
 }
 
 /// The cache and options that the last process to push this queue has saved in it. `None` until one has run.

@@ -1,5 +1,5 @@
-//! Decides whether a derivation builds a *package*, that is, builds from source code. With `--packages-only`, other
-//! builds are not pushed by themselves, since they may contain settings and passwords. Blocks on the Nix store.
+//! Decides whether a derivation builds a *package*, that is, builds from source code. Other builds are not
+//! pushed by themselves, since they may contain settings and passwords. Blocks on the Nix store.
 //!
 //! The outputs are never read: a password can be compiled, compressed or packed into an image. So all outputs get the
 //! same result, before and after the build.

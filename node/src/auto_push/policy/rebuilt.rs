@@ -1,7 +1,7 @@
 //! Decides whether this machine's copy of a quarantined path is still the bad one, which is held back, or a new build
 //! to send.
 
-use crate::api::quarantine::Quarantine;
+use crate::api::quarantine::{Quarantine, QuarantinedContents};
 use crate::auto_push::policy::attributes::QuarantineMatch;
 use crate::auto_push::queue::QueueEntry;
 use crate::auto_push::queue::hold_back::HoldBackCause;
@@ -15,10 +15,17 @@ impl QuarantineMatch {
         valid: Option<&ValidPath>,
         entry: Option<&QueueEntry>,
     ) -> Self {
-        match valid {
-            Some(valid) if is_built_since(valid, entry, quarantine) => Self::No,
-            Some(_) if quarantine.is_of_these_contents == Some(false) => Self::OtherBytes,
-            Some(_) | None => Self::TheseBytes,
+        let Some(valid) = valid else {
+            return Self::TheseBytes;
+        };
+        match (
+            is_built_since(valid, entry, quarantine),
+            quarantine.contents,
+        ) {
+            (true, Some(QuarantinedContents::Banned)) => Self::Reproduced,
+            (true, _) => Self::No,
+            (false, Some(QuarantinedContents::Other)) => Self::OtherBytes,
+            (false, _) => Self::TheseBytes,
         }
     }
 }
@@ -26,10 +33,10 @@ impl QuarantineMatch {
 /// Whether the path was really built, by this Nix (`is_ultimate`) or a remote builder, and after the quarantine.
 fn is_built_since(path: &ValidPath, entry: Option<&QueueEntry>, quarantine: Quarantine) -> bool {
     let ValidPath { info, registration } = path;
-    let may_be_new = match quarantine.is_of_these_contents {
+    let may_be_new = match quarantine.contents {
         _ if registration.is_ultimate => true,
         // A remote builder may send the old copy that it has without building, so the contents must differ.
-        Some(is_same) => !is_same,
+        Some(contents) => contents == QuarantinedContents::Other,
         // The bad contents are unknown. A queued output without signatures was built remotely, not substituted.
         None => entry.is_some_and(|entry| entry.derivation.is_some()) && info.signatures.is_empty(),
     };
@@ -51,6 +58,7 @@ mod tests {
     use attic_store::{NarHash, PathInfo, SecretKey, StorePath};
 
     use super::*;
+    use crate::api::quarantine::QuarantinedContents::{Banned, Other, Suspect};
     use crate::auto_push::queue::hold_back::HoldBackReason;
     use attic_store::nix_store_reader::PathRegistration;
 
@@ -91,25 +99,24 @@ mod tests {
             (stored(false, 11), Some(&watched), Some(10), false),
             (fetched.clone(), Some(&built), Some(10), false),
         ];
-        let is_new = |path: &ValidPath, entry, at, is_of_these_contents| {
-            let quarantine = Quarantine {
-                at,
-                is_of_these_contents,
-            };
-            is_built_since(path, entry, quarantine)
+        let is_new = |path: &ValidPath, entry, at, contents| {
+            let quarantine = Quarantine { at, contents };
+            QuarantineMatch::compare(quarantine, Some(path), entry) == QuarantineMatch::No
         };
         for (row, (path, entry, at, expected)) in rows.into_iter().enumerate() {
             assert_eq!(is_new(&path, entry, at, None), expected, "row {row}");
         }
         let with_contents = [
-            (stored(true, 11), true, true),
-            (stored(false, 11), true, false),
-            (stored(false, 11), false, true),
-            (stored(false, 9), false, false),
-            (fetched, false, true),
+            (stored(true, 11), Banned, false),
+            (stored(true, 11), Suspect, true),
+            (stored(true, 11), Other, true),
+            (stored(false, 11), Suspect, false),
+            (stored(false, 11), Other, true),
+            (stored(false, 9), Other, false),
+            (fetched, Other, true),
         ];
-        for (row, (path, is_same, expected)) in with_contents.into_iter().enumerate() {
-            let found = is_new(&path, Some(&built), Some(10), Some(is_same));
+        for (row, (path, contents, expected)) in with_contents.into_iter().enumerate() {
+            let found = is_new(&path, Some(&built), Some(10), Some(contents));
             assert_eq!(found, expected, "row {row} with contents");
         }
     }

@@ -3,8 +3,8 @@
 //! The aim is to publish nothing private or quarantined by accident, nor anything that refers to it or was built with
 //! it. Paths refer to each other by their index in the slice that [`decide`] gets.
 //!
-//! Development shells, local source trees and builds that are not packages may contain secrets. A *job* is a push by
-//! `exec` or `ci`, whose user has named the build, so it is treated more leniently. A job reserves its builds against
+//! Development shells, working trees and builds that are not packages may contain secrets. A *job* is a push by
+//! `exec` or `ci`, whose user has named the build, so it sends most of these. A job reserves its builds against
 //! other pushers. A *source of upstream* is a content-addressed path that a path signed by a public upstream refers to,
 //! so it is public too.
 
@@ -29,6 +29,8 @@ pub struct PushDecision {
     /// Whether it is *tooling*: small text that was made only from such text and from public paths. Projects share
     /// their setup hooks and wrappers, so these do not count as private inputs.
     pub is_tooling: bool,
+    /// A working tree that it is, refers to or was built from. Only an automatic push looks for one.
+    pub working_tree: Option<usize>,
 }
 
 /// A push sends a path, leaves it out, or holds it back.
@@ -60,8 +62,12 @@ pub enum OmissionReason {
     Shell,
     /// In a job, it is or needs a shell that refers to the [`PathKind::Tree`] at this index.
     Tree(usize),
+    /// It is, needs or was built from the working tree at this index.
+    WorkingTree(usize),
     /// It is not a package, [`PushOptions::packages_only`] is set, and no sent path refers to it.
     NoPackage,
+    /// The same for a download.
+    Download,
     /// It is not a package, a shell uses it, and no sent path refers to it.
     OfShell,
     /// It is a script or a Nix profile that uses the private path at this index.
@@ -78,9 +84,14 @@ pub enum OmissionReason {
 pub fn decide(paths: &[PathAttributes], push: PushOptions) -> Vec<PushDecision> {
     let mut graph = DecisionGraph::new(paths, push);
     graph.find_tooling();
+    if push.command.is_automatic() {
+        graph.find_working_trees();
+    }
     graph.leave_out();
     graph.hold_back();
-    graph.drop_unneeded();
+    if push.command != PushTrigger::Manual {
+        graph.drop_unneeded();
+    }
     graph.decisions
 }
 
@@ -136,7 +147,30 @@ impl DecisionGraph<'_> {
         }
     }
 
-    /// Leaves out shells with all that refers to them, excluded paths, and quarantined paths that an upstream has.
+    /// Fills in [`PushDecision::working_tree`]. Any build may copy from its inputs, so the search ends only at a public
+    /// path, or at a download, whose contents do not depend on the tree.
+    fn find_working_trees(&mut self) {
+        let paths = self.paths;
+        for (tree, path) in paths.iter().enumerate() {
+            if path.personal_file.is_none() || path.is_signed || path.is_public() {
+                continue;
+            }
+            let affected = reachable_from([tree], |index| {
+                let next = self.referrers[index].iter().chain(&self.users[index]);
+                next.filter(|next| {
+                    self.decisions[**next].working_tree.is_none()
+                        && paths[**next].kind != PathKind::Download
+                        && !paths[**next].is_public()
+                })
+            });
+            for index in affected {
+                self.decisions[index].working_tree = Some(tree);
+            }
+        }
+    }
+
+    /// Leaves out shells with all that refers to them, excluded paths, what comes from a working tree, and quarantined
+    /// paths that an upstream has.
     fn leave_out(&mut self) {
         let paths = self.paths;
         let mut referrers = VecDeque::new();
@@ -147,6 +181,8 @@ impl DecisionGraph<'_> {
                 omission
             } else if path.is_excluded {
                 OmissionReason::Excluded
+            } else if let Some(tree) = self.decisions[index].working_tree {
+                OmissionReason::WorkingTree(tree)
             } else if path.quarantined != QuarantineMatch::No && !path.is_quarantine_effective() {
                 OmissionReason::Upstream
             } else {
@@ -157,14 +193,15 @@ impl DecisionGraph<'_> {
         self.propagate(referrers);
     }
 
-    /// Shells are never sent, except by a job. A job leaves one out only if it would publish a local source tree.
+    /// An automatic push sends no shell. A job leaves one out only if it would publish a local source tree.
     fn omission_of_shell(&self, path: &PathAttributes) -> Option<OmissionReason> {
         if path.kind != PathKind::Shell {
-            None
-        } else if self.push.command == PushTrigger::Job {
-            self.local_tree_of(path).map(OmissionReason::Tree)
-        } else {
-            Some(OmissionReason::Shell)
+            return None;
+        }
+        match self.push.command {
+            PushTrigger::Queue | PushTrigger::StoreWatcher => Some(OmissionReason::Shell),
+            PushTrigger::Job => self.local_tree_of(path).map(OmissionReason::Tree),
+            PushTrigger::Manual => None,
         }
     }
 
@@ -220,10 +257,7 @@ impl DecisionGraph<'_> {
                 if bad_inputs.len() < BAD_INPUTS_MAX {
                     bad_inputs.push(input);
                 }
-                // A job may use a private tool on purpose, so only a quarantined input holds its builds back.
-                if cause == HoldBackCause::Quarantined || self.push.command != PushTrigger::Job {
-                    held_back.push_back((*build, hold_back_action(cause, input, true)));
-                }
+                held_back.push_back((*build, hold_back_action(cause, input, true)));
             }
             for part in parts {
                 counts[part] += 1;
@@ -232,13 +266,18 @@ impl DecisionGraph<'_> {
         held_back
     }
 
-    /// Why a build with this input must not be sent. `Unknown` counts only if the input has held a build back before.
+    /// Why a build with this input must not be sent. That no member can tell its privacy counts only if the input has
+    /// held a build back before.
     fn cause_as_input(&self, index: usize) -> Option<HoldBackCause> {
         let path = &self.paths[index];
         match path.hold_back_cause(self.push)? {
             HoldBackCause::Quarantined => Some(HoldBackCause::Quarantined),
             _ if self.decisions[index].is_tooling => None,
-            HoldBackCause::Unknown if !path.has_blocked_build => None,
+            HoldBackCause::Unknown
+                if path.privacy == PathPrivacy::Unknown && !path.has_blocked_build =>
+            {
+                None
+            }
             cause => Some(cause),
         }
     }
@@ -305,7 +344,16 @@ impl DecisionGraph<'_> {
             references.filter(|next| paths[**next].stays_with_shell())
         });
         let omission = |(index, path): (usize, &PathAttributes)| match path.kind {
-            PathKind::Package | PathKind::Download | PathKind::Shell => None,
+            // What anybody can fetch is no secret. A path whose cache does not answer waits, and is not dropped.
+            _ if command == PushTrigger::StoreWatcher
+                && path.is_queued
+                && path.is_fetched
+                && (path.is_public() || path.privacy == PathPrivacy::Unconfirmed) =>
+            {
+                None
+            }
+            PathKind::Package | PathKind::Shell => None,
+            PathKind::Download => packages_only.then_some(OmissionReason::Download),
             PathKind::Source | PathKind::Tree => {
                 // `watch-store` queues an unsigned source before it can see whether that belongs to a shell.
                 let is_intended =
@@ -381,13 +429,17 @@ impl PathAttributes {
         }
     }
 
-    /// Why the path itself must not be sent. Its privacy is `Unknown` if no online member of the cluster can tell.
+    /// Why the path itself must not be sent.
     fn hold_back_cause(&self, push: PushOptions) -> Option<HoldBackCause> {
         if self.is_quarantine_effective() {
             Some(HoldBackCause::Quarantined)
         } else if self.is_private(push) {
             Some(HoldBackCause::Private)
-        } else if self.privacy == PathPrivacy::Unknown && !self.is_source_of_upstream {
+        } else if matches!(
+            self.privacy,
+            PathPrivacy::Unknown | PathPrivacy::Unconfirmed
+        ) && !self.is_source_of_upstream
+        {
             Some(HoldBackCause::Unknown)
         } else {
             None
@@ -420,7 +472,9 @@ impl PathAttributes {
             QuarantineMatch::OtherBytes => {
                 !self.is_source_of_upstream && !self.is_signed_by_upstream
             }
-            QuarantineMatch::TheseBytes => !self.is_source_of_upstream,
+            QuarantineMatch::TheseBytes | QuarantineMatch::Reproduced => {
+                !self.is_source_of_upstream
+            }
         }
     }
 }

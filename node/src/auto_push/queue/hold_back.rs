@@ -17,7 +17,7 @@ pub struct HoldBackReason {
 pub enum HoldBackCause {
     /// It comes from a private cache.
     Private,
-    /// It may come from a private cache: no member that is online can tell.
+    /// It may come from a private cache: no member that is online can tell, or its cache does not answer.
     Unknown,
     /// It was quarantined, and is still in this machine's store.
     Quarantined,

@@ -1,11 +1,10 @@
-//! Reads the public keys of the private caches that `attic-node use` has set up on this machine. A path with such a
+//! Reads the public keys of the private caches that `attic-node use` recorded here up to 0.9.0. A path with such a
 //! signature is private here, even if the cache belongs to another team, of which this machine's node knows nothing.
 //!
-//! **Shape**: a file beside the system's or a user's nix.conf, with one key on each line. No key is ever removed,
-//! because paths stay in the Nix store after `unuse`.
+//! **Shape**: a file beside the system's or a user's nix.conf, with one key on each line.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use attic_store::PublicKey;
 
@@ -19,13 +18,8 @@ pub fn read() -> Vec<PublicKey> {
 }
 
 /// Returns the keys that belong to the nix.conf at `conf`. Blocks on the disk.
-pub fn read_beside(conf: &Path) -> Vec<PublicKey> {
-    let bytes = fs::read(file_beside(conf)).unwrap_or_default();
+fn read_beside(conf: &Path) -> Vec<PublicKey> {
+    let bytes = fs::read(conf.with_file_name("attic-node-private-keys")).unwrap_or_default();
     let text = String::from_utf8_lossy(&bytes);
     text.split_whitespace().filter_map(parse_key).collect()
-}
-
-/// Returns the file that belongs to the nix.conf at `conf`.
-pub fn file_beside(conf: &Path) -> PathBuf {
-    conf.with_file_name("attic-node-private-keys")
 }

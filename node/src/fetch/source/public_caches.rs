@@ -13,7 +13,9 @@ use url::Url;
 
 use crate::caches::Cache;
 use crate::config::keys::NIXOS_KEY;
-use crate::config::nix_conf::{self, KEY_SETTINGS, SettingAssignment, words};
+use crate::config::nix_conf::{
+    self, KEY_SETTINGS, NIXOS_URL, SettingAssignment, URL_SETTINGS, host_of_key, words,
+};
 use crate::config::value::{has_credentials, is_http, is_loopback};
 use crate::fetch::source::upstream::UpstreamSource;
 use crate::local_node::LocalNode;
@@ -104,11 +106,7 @@ fn is_trusted(key: &PublicKey, trusted: &[&str]) -> bool {
 }
 
 fn is_named_after(key: &PublicKey, url: &Url) -> bool {
-    let host = match key.name().rsplit_once('-') {
-        Some((host, number)) if number.parse::<u32>().is_ok() => host,
-        Some(_) | None => key.name(),
-    };
-    url.host_str() == Some(host)
+    url.host_str() == Some(host_of_key(key.name()))
 }
 
 /// Returns whether the node would get the same response as Nix. A login or a URL parameter may change the response.
@@ -122,10 +120,8 @@ fn has_signed(key: &PublicKey, info: &PathInfo) -> bool {
     signatures.any(|signature| key.verify(fingerprint.as_ref(), signature))
 }
 
-/// Each of these settings of nix.conf has a current and an older name.
-const URL_SETTINGS: [&str; 2] = ["substituters", "binary-caches"];
+/// The current and the older name of this setting of nix.conf.
 const SWITCH_SETTINGS: [&str; 2] = ["substitute", "build-use-substitutes"];
-const NIXOS_URL: &str = "https://cache.nixos.org/";
 
 #[cfg(test)]
 mod tests {

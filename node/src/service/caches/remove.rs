@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::time::{Duration, Instant};
 
-use attic_p2p::record::{NarTag, RemovalReason};
+use attic_p2p::quarantine::tags_to_list;
+use attic_p2p::record::NarTag;
 use attic_store::record::PathRow;
 use attic_store::references::ReferenceGraph;
 use attic_store::{PathInfo, StoreError, StorePath, StorePathHash};
@@ -76,13 +77,11 @@ pub(crate) fn remove_paths(
         if let Some((shared, cluster)) = services.as_shared(cache) {
             // The paths are hidden until the removal is applied. This node's promises to keep copies of them end too.
             cluster.finder.hide(shared.id, &to_remove);
-            let reason = if request.quarantine {
-                RemovalReason::Quarantine
-            } else {
-                RemovalReason::Removed
-            };
             let parts = &cluster.parts;
-            parts.announcer.remove(&shared, &to_remove, &rows, reason)?;
+            let quarantine = request.quarantine_kind();
+            parts
+                .announcer
+                .remove(&shared, &to_remove, &rows, quarantine)?;
             parts.promises.withdraw_deleted(&shared, &rows)?;
         } else if let Err(error) = remember(&services.local, cache, &to_remove, &rows, request) {
             // Removing must work on a full disk.
@@ -104,11 +103,15 @@ fn remember(
     request: &RemoveRequest,
 ) -> io::Result<()> {
     local.write_with_reserve(|| {
-        if request.quarantine {
+        if let Some(kind) = request.quarantine_kind() {
             let now = unix_now();
             let quarantines = hashes.iter().map(|hash| (*hash, now)).collect();
             let version = |PathRow { info, .. }: &PathRow| {
-                (*info.path.hash(), vec![(now, NarTag::of(&info.nar_hash))])
+                let tags = tags_to_list::<u64>(kind, [NarTag::of(&info.nar_hash)], &[]);
+                (
+                    *info.path.hash(),
+                    tags.into_iter().map(|tag| (now, tag)).collect(),
+                )
             };
             let versions = rows.iter().map(version).collect();
             local

@@ -172,7 +172,7 @@ pub(crate) fn read_queue(services: &Services) -> Arc<QueueHealth> {
     if is_left_over { Arc::default() } else { queue }
 }
 
-/// Returns the recent builds that `--packages-only` has left out, and that no push has sent since.
+/// Returns the recent builds that automatic pushes have left out, and that no push has sent since.
 pub(crate) fn find_kept_local(services: &Services) -> BTreeSet<StorePathHash> {
     let local = &services.local;
     let mut builds = kept_local::read(&local.data.queue(), unix_now());

@@ -15,6 +15,7 @@ use attic_store::{CacheName, ImportError, Store, StoreError, StorePathHash};
 use data_encoding::HEXLOWER;
 
 use crate::api::failure::Failure;
+use crate::api::quarantine::QuarantinedContents;
 use crate::api::wire::{CHUNK_HEADER_LEN, ChunkHeader, ChunkProof};
 use crate::api::{ErrorKind, PlanPath, PlanRequest, PushPlanReply, SessionGrant};
 use crate::auth::Caller;
@@ -105,7 +106,14 @@ pub(crate) fn plan_push(
     }
     let removed = removed_paths(services, cache, &paths.absent)?;
     let quarantined = quarantines.keys().copied().collect();
-    let quarantined_contents = check.compare_contents(&plan.paths, &quarantines)?;
+    let mut quarantined_contents = BTreeMap::new();
+    let mut quarantined_by_pusher = BTreeSet::new();
+    for (hash, contents) in check.compare_contents(&plan.paths, &quarantines)? {
+        quarantined_contents.insert(hash, contents != QuarantinedContents::Other);
+        if contents == QuarantinedContents::Suspect {
+            quarantined_by_pusher.insert(hash);
+        }
+    }
     let mut quarantined_at = quarantines;
     // A time in the future comes from a clock that is ahead, and would make a new build look old.
     quarantined_at.retain(|_, at| *at <= unix_now());
@@ -125,6 +133,7 @@ pub(crate) fn plan_push(
         quarantined,
         quarantined_at,
         quarantined_contents,
+        quarantined_by_pusher,
         published: published_paths(services, cache, &paths.absent),
         in_cluster,
         untold: unannounced,
@@ -134,6 +143,7 @@ pub(crate) fn plan_push(
         cache_everything: view.cache_everything,
         store_dir: view.store_dir,
         public_key: view.public_key,
+        old_public_keys: view.old_public_keys,
         chunker_version: ChunkerParams::CURRENT as u32,
         body_max: local.config.push.body_max,
         requests_max: u32::try_from(local.config.push.uploads_max).unwrap_or(u32::MAX),

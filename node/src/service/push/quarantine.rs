@@ -8,7 +8,7 @@ use attic_store::{NarHash, StoreError, StorePathHash};
 
 use crate::api::PlanPath;
 use crate::api::failure::Failure;
-use crate::api::quarantine::has_quarantined_contents;
+use crate::api::quarantine::QuarantinedContents;
 use crate::caches::{Cache, SharedCache};
 use crate::local_node::removals::QuarantineTimes;
 use crate::service::Services;
@@ -44,13 +44,13 @@ impl<'a> QuarantineCheck<'a> {
         Ok(found)
     }
 
-    /// Maps each path in `quarantines` to `true` if the NAR to be pushed was ever quarantined, or to `false` if its
-    /// latest quarantine names only other NARs. If that one names no NAR, the answer is unknown and the path omitted.
+    /// Finds for each path in `quarantines` whether the NAR to be pushed was ever quarantined. If it was not, and the
+    /// latest quarantine names no NAR, the answer is unknown and the path omitted.
     pub(super) fn compare_contents(
         &self,
         paths: &[PlanPath],
         quarantines: &QuarantineTimes,
-    ) -> Result<BTreeMap<StorePathHash, bool>, Failure> {
+    ) -> Result<BTreeMap<StorePathHash, QuarantinedContents>, Failure> {
         let mut contents = BTreeMap::new();
         if quarantines.is_empty() {
             return Ok(contents);
@@ -68,10 +68,11 @@ impl<'a> QuarantineCheck<'a> {
                 let logged = view.directory().quarantined_versions(shared.id, path.hash);
                 versions.extend(logged.into_iter().map(|(at, nar)| (at.0, nar)));
             }
-            if let Some(is_same) = has_quarantined_contents(&versions, NarTag::of(&path.nar_hash))
-                && (is_same || versions.iter().any(|(at, _)| at == latest_at))
+            if let Some(found) = QuarantinedContents::find(&versions, NarTag::of(&path.nar_hash))
+                && (found != QuarantinedContents::Other
+                    || versions.iter().any(|(at, _)| at == latest_at))
             {
-                contents.insert(path.hash, is_same);
+                contents.insert(path.hash, found);
             }
         }
         Ok(contents)

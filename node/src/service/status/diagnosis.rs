@@ -116,7 +116,9 @@ pub(crate) async fn diagnose(
         diagnosis.packages_only = services
             .blocking(move |services| {
                 let local = &services.local;
-                local.nix_store.is_packages_only()
+                let publishes_builds = own_builds::queue_target(services).is_some()
+                    || local.nix_store.builds_cache(&local.caches).is_some();
+                (publishes_builds && local.nix_store.is_packages_only())
                     || (is_admin
                         && kept_local::read(&local.data.queue(), unix_now()).contains_key(&hash))
             })

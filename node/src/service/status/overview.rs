@@ -33,7 +33,7 @@ use crate::service::push::servers::SERVER_WAIT;
 use crate::service::state::probes::{BUCKET_TIMEOUT, ProbeFreshness};
 use crate::service::status::health;
 use crate::service::status::peers::peer_views;
-use crate::service::status::stalls::StalledWork;
+use crate::service::status::stalls::{StalledWork, unchosen_builds_problem};
 use crate::sys::clock::unix_now;
 use crate::sys::file::read_file;
 use crate::sys::task::blocking;
@@ -106,7 +106,6 @@ pub(crate) async fn status_with_stalls(
         now: Some(unix_now()),
         own_builds,
         dropped_builds: stalls.dropped,
-        // These builds were not pushed, because `--packages-only` left them out.
         stayed_builds: services
             .blocking(|services| find_kept_local(services).len() as u64)
             .await,
@@ -122,6 +121,13 @@ pub(crate) async fn status_with_stalls(
     let refused_reads = services.refused_reads.lock().clone();
     for (cache, reads) in &refused_reads {
         problems.push(health::refused_reads_problem(cache, *reads));
+    }
+    if status.stayed_builds > 0 {
+        problems.extend(
+            services
+                .blocking(|services| unchosen_builds_problem(services))
+                .await,
+        );
     }
     problems.extend(stalls.problems());
     problems.extend(services.blocking(|services| dropped_caches(services)).await);

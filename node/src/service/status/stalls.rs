@@ -11,6 +11,7 @@ use attic_store::{StorePath, StorePathHash};
 use crate::api::inspect::Problem;
 use crate::api::inspect::Severity::{Notice, Warning};
 use crate::api::own_builds::DroppedBuildCounts;
+use crate::auto_push::policy::packages_only;
 use crate::auto_push::queue::dropped;
 use crate::auto_push::queue::{QueueHealth, QueueStall, roots};
 use crate::config::nix_conf::installed::{LostSettings, RECORD};
@@ -150,6 +151,20 @@ fn dropped_builds_problem(dropped: DroppedBuildCounts) -> Option<Problem> {
     ))
 }
 
+/// Reports that a service leaves builds out although nobody has chosen so. A dedicated builder may rely on pushing all.
+pub(super) fn unchosen_builds_problem(services: &Services) -> Option<Problem> {
+    let is_chosen =
+        !services.local.config.is_system_service() || packages_only::of_service().is_some();
+    if is_chosen {
+        return None;
+    }
+    Some(Notice.of(
+        "This machine pushes only packages, which is the default",
+        "Dotfiles, systems, images and downloads stay here",
+        "To confirm that, run `sudo attic-node install --packages-only`. On a dedicated builder, run `sudo attic-node install --packages-only=false` instead. With a module, set `services.attic-node.packagesOnly`.",
+    ))
+}
+
 /// Reports reserved builds that were never pushed. `attic-node exec` reserves a build to push it itself, and the push
 /// service then skips it. But any local user can reserve a build, and an `exec` may be killed before it pushes.
 fn reserved_builds_problem(builds: u64) -> Option<Problem> {
@@ -157,9 +172,9 @@ fn reserved_builds_problem(builds: u64) -> Option<Problem> {
         return None;
     }
     Some(Notice.of(
-        format!("Builds were left to an `exec` for a private cache in the last seven days, and no cache of this node has them: {builds}"),
+        format!("Builds were made for a private cache in the last seven days, and no cache of this node has them: {builds}"),
         "",
-        "The service does not push them, which is right if the `exec` pushed to another node. If nobody ran one, another user has reserved them: send yours with `attic-node push CACHE PATH`.",
+        "The service does not push them, which is right if an `exec` or a `push` has made them. If nobody ran one, another user has reserved them: send yours with `attic-node push CACHE PATH`.",
     ))
 }
 

@@ -1,9 +1,10 @@
 //! Tests the rules for automatic pushes with tables of situations.
 //!
 //! A situation lists paths, separated by `;`. Each has a name and then words for its attributes: `>x` refers to x, and
-//! `+x` was built with x. A path is missing from the cache unless it is `cached` or `upstream`.
+//! `+x` was built with x. A path is missing from the cache unless it is `cached` or `upstream`. One that is
+//! `served` is missing, but public.
 
-use super::PushTrigger::{Job, Queue, StoreWatcher};
+use super::PushTrigger::{Job, Manual, Queue, StoreWatcher};
 use super::*;
 
 #[test]
@@ -30,7 +31,8 @@ fn private_paths_hold_back_their_referrers_and_the_builds_from_them() {
             "app queued +tool; tool cached >lib; lib held",
             "app Private(+lib)",
         ),
-        (Job, "app queued +lib; lib held", "app sent(+lib)"),
+        (Job, "app queued +lib; lib held", "app Private(+lib)"),
+        (Queue, "app queued +lib; lib silent", "app Unknown(+lib)"),
         (Queue, "app queued +lib; lib unknown", "app sent"),
         (
             Queue,
@@ -255,7 +257,11 @@ fn with_packages_only_any_other_path_goes_only_with_a_sent_package() {
             "home NoPackage",
         ),
         ("home queued generated reserved >app; app", "home Reserved"),
-        ("tarball queued download", "tarball sent"),
+        ("tarball queued download", "tarball Download"),
+        (
+            "app queued +code >data; code queued download; data download",
+            "app sent, code Download, data sent",
+        ),
         (
             "image queued no-src >system; system local >editor; editor",
             "image NoPackage, editor sent",
@@ -313,6 +319,71 @@ fn without_packages_only_any_build_is_pushed_unless_only_a_shell_names_it() {
             Queue,
             "env queued shell >rc >linter; rc queued remote text; linter queued remote",
             "env Shell, rc OfShell, linter sent",
+        ),
+    ]);
+}
+
+#[test]
+fn nothing_leaves_by_itself_that_comes_from_a_working_tree() {
+    check(&[
+        (
+            Queue,
+            "app queued >src >lib; src checkout; lib",
+            "app WorkingTree(src), lib sent",
+        ),
+        (
+            StoreWatcher,
+            "bundle queued +site; site +patched; patched local +src; src checkout",
+            "bundle WorkingTree(src)",
+        ),
+        (
+            Queue,
+            "app queued +src +lib; src checkout; lib held",
+            "app WorkingTree(src)",
+        ),
+        (
+            Queue,
+            "app queued +vendor; vendor download +src; src checkout",
+            "app sent",
+        ),
+        (Queue, "app queued +src; src checkout cached", "app sent"),
+        (Job, "app queued >src; src checkout", "app sent, src sent"),
+    ]);
+}
+
+#[test]
+fn a_watcher_of_packages_sends_a_fetched_path_only_if_it_is_public() {
+    let push = PushOptions {
+        packages_only: true,
+        ..push_by(StoreWatcher)
+    };
+    for (situation, expected) in [
+        ("tool queued remote fetched served", "tool sent"),
+        ("tool queued remote fetched held", "tool Private"),
+        ("tool queued remote fetched silent", "tool Unknown(tool)"),
+        ("tool queued remote fetched", "tool NoPackage"),
+    ] {
+        assert_eq!(outcome(push, situation), expected, "{situation}");
+    }
+}
+
+#[test]
+fn a_manual_push_holds_back_only_what_is_private_or_quarantined() {
+    check(&[
+        (
+            Manual,
+            "env queued shell served >rc >src; rc generated; src checkout; tool",
+            "env sent, rc sent, src sent, tool sent",
+        ),
+        (
+            Manual,
+            "image queued served >app >zlib; app +lib; zlib; lib held cached",
+            "image Private(+lib), app Private(+lib), zlib sent",
+        ),
+        (
+            Manual,
+            "app queued served >lib; lib quarantined",
+            "app Quarantined(lib), lib Quarantined(lib)",
         ),
     ]);
 }
@@ -435,10 +506,10 @@ fn outcome(push: PushOptions, situation: &str) -> String {
         let action = match decision.action {
             PushAction::Send if !paths[index].is_missing => continue,
             PushAction::LeaveOut(OmissionReason::Unneeded) => continue,
-            PushAction::Send => match decision.bad_inputs.first() {
-                Some(input) => format!("sent(+{})", names[*input]),
-                None => "sent".to_owned(),
-            },
+            PushAction::Send => "sent".to_owned(),
+            PushAction::LeaveOut(OmissionReason::WorkingTree(tree)) => {
+                format!("WorkingTree({})", names[tree])
+            }
             PushAction::LeaveOut(OmissionReason::Tree(tree)) => format!("Tree({})", names[tree]),
             PushAction::LeaveOut(OmissionReason::UsesPrivate(tool)) => {
                 format!("UsesPrivate({})", names[tool])
@@ -487,7 +558,16 @@ fn parse_attributes(words: &[&str], names: &[&str]) -> PathAttributes {
             }
             "empty" => attributes.is_empty = true,
             "of-shell" => attributes.is_used_by_shell = true,
-            "fetched" => attributes.is_signed = true,
+            "fetched" => {
+                attributes.is_signed = true;
+                attributes.is_fetched = true;
+            }
+            "checkout" => {
+                attributes.kind = PathKind::Tree;
+                attributes.personal_file = Some(".env".to_owned());
+            }
+            "served" => attributes.is_published = true,
+            "silent" => attributes.privacy = PathPrivacy::Unconfirmed,
             "shell" => attributes.kind = PathKind::Shell,
             "unknown" => attributes.privacy = PathPrivacy::Unknown,
             "held" => attributes.privacy = PathPrivacy::Private { is_stored: true },
@@ -501,6 +581,6 @@ fn parse_attributes(words: &[&str], names: &[&str]) -> PathAttributes {
         }
     }
     attributes.is_published |= attributes.is_signed_by_upstream;
-    attributes.is_missing = !attributes.is_published;
+    attributes.is_missing = !attributes.is_published || words.contains(&"served");
     attributes
 }

@@ -7,7 +7,7 @@ use attic_p2p::record::NarTag;
 use attic_store::pusher::FirstPushers;
 use attic_store::{NarHash, PathInfo, StorePathHash};
 
-use crate::api::quarantine::{Quarantine, has_quarantined_contents};
+use crate::api::quarantine::{Quarantine, QuarantinedContents};
 use crate::caches::announce::{AnnounceCause, ClusterPublishing, LoggedPrivateCache};
 use crate::caches::audience::PrivateCacheId;
 use crate::cluster::membership::members::now;
@@ -68,7 +68,7 @@ impl ClusterPublishing for PathAnnouncer {
         let versions = directory.quarantined_versions(id, *hash);
         Some(Quarantine {
             at: Some(at.0),
-            is_of_these_contents: has_quarantined_contents(&versions, nar),
+            contents: QuarantinedContents::find(&versions, nar),
         })
     }
 

@@ -10,6 +10,7 @@ use std::io;
 use attic_p2p::directory::PathStatus;
 use attic_p2p::ids::{CacheId, RecordId};
 use attic_p2p::membership::time::UnixTime;
+use attic_p2p::quarantine::{QuarantineKind, tags_to_list};
 use attic_p2p::record::{NarTag, PathRemovalRecord, Record, RemovalReason, TombstoneRecord};
 use attic_store::record::PathRow;
 use attic_store::{StoreError, StorePathHash};
@@ -30,7 +31,7 @@ impl PathAnnouncer {
         cache: &SharedCache,
         hashes: &[StorePathHash],
         rows: &[PathRow],
-        reason: RemovalReason,
+        quarantine: Option<QuarantineKind>,
     ) -> Result<(), LogChangeError> {
         if hashes.is_empty() {
             return Ok(());
@@ -46,7 +47,9 @@ impl PathAnnouncer {
         let mut dots = Vec::new();
         let mut by_time: BTreeMap<_, Vec<StorePathHash>> = BTreeMap::new();
         let mut versions = VersionsByPath::new();
-        if reason == RemovalReason::Quarantine {
+        let mut reason = RemovalReason::Removed;
+        if let Some(kind) = quarantine {
+            reason = RemovalReason::Quarantine;
             for hash in hashes {
                 let nars = self
                     .view
@@ -56,6 +59,11 @@ impl PathAnnouncer {
             for PathRow { info, .. } in rows {
                 let nars = versions.entry(*info.path.hash()).or_default();
                 nars.insert(NarTag::of(&info.nar_hash));
+            }
+            // A checkpoint drops its author's earlier quarantine, so the new one repeats what those have listed.
+            for (hash, nars) in &mut versions {
+                let earlier = self.view.directory().quarantined_versions(cache.id, *hash);
+                *nars = tags_to_list(kind, nars.iter().copied(), &earlier);
             }
         }
         for hash in hashes {
@@ -86,7 +94,7 @@ impl PathAnnouncer {
         let known = self.local.removals.quarantined_versions(&cache.name);
         let mut versions = VersionsByPath::new();
         for (hash, known) in known.map_err(CacheError::from)? {
-            versions.insert(hash, known.into_iter().map(|(_, nar)| nar).collect());
+            versions.insert(hash, tags_to_list(QuarantineKind::Banned, [], &known));
         }
         Ok(self.write_tombstones(cache, RemovalReason::Quarantine, by_time, &versions))
     }

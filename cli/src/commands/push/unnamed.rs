@@ -1,0 +1,85 @@
+//! Keeps private and quarantined paths out of a push unless they are among its arguments.
+
+use std::collections::BTreeSet;
+
+use attic_node_core::auto_push::policy::attributes::PushTrigger;
+use attic_store::{StoreDir, StorePath};
+
+use crate::args::PushArgs;
+use crate::context::Context;
+use crate::exit::Result;
+use crate::nix::LocalStore;
+use crate::push::PlannedPush;
+use crate::queue::backlog::{QueueBatch, QueueEntry};
+use crate::shell::file_option;
+use crate::ui::Ui;
+use crate::unattended::evaluator::PushPolicyEvaluator;
+
+/// Takes such paths out of `plan`, with all that need them.
+pub(super) async fn hold_back(
+    context: &Context,
+    args: &PushArgs,
+    store: &LocalStore,
+    arguments: &BTreeSet<StorePath>,
+    plan: &mut PlannedPush,
+) -> Result<()> {
+    if plan
+        .to_send()
+        .all(|path| arguments.contains(&path.info.path))
+    {
+        return Ok(());
+    }
+    // The plan has applied the filter, and has only the paths that were selected.
+    let send = Default::default();
+    let evaluator = PushPolicyEvaluator::new(
+        context,
+        &args.cache,
+        &send,
+        store.clone(),
+        PushTrigger::Manual,
+    );
+    let named = |path: &StorePath| (path.clone(), QueueEntry::default());
+    let batch: QueueBatch = arguments.iter().map(named).collect();
+    let reply = plan.reply.clone();
+    let planned = plan.paths().to_vec();
+    let evaluation = evaluator
+        .evaluate_planned(&plan.client, reply, planned, &batch, &QueueBatch::new())
+        .await?;
+    for (index, planned) in evaluation.planned.iter().enumerate() {
+        let info = &planned.path.info;
+        if let Some(reason) = evaluation.hold_reason(index) {
+            plan.held_back.push((info.path.clone(), reason));
+        } else if let Some(reason) = evaluation.explain_omission(index) {
+            plan.excluded.push((info.clone(), reason));
+        }
+    }
+    plan.drop_unsent();
+    Ok(())
+}
+
+/// Prints the command that sends the paths that were held back.
+pub(super) fn hint(
+    ui: &Ui,
+    args: &PushArgs,
+    store_dir: &StoreDir,
+    held_back: &[(StorePath, String)],
+) {
+    if held_back.is_empty() {
+        return;
+    }
+    let mut command = format!("attic-node push {}", args.cache);
+    command += &file_option("--store", args.send.store.as_deref());
+    command += &args.send.filter.for_shell();
+    if args.send.no_closure {
+        command += " --no-closure";
+    }
+    if args.send.ignore_upstream_cache_filter {
+        command += " --ignore-upstream-cache-filter";
+    }
+    for (path, _) in held_back {
+        command += &format!(" {}", path.full(store_dir));
+    }
+    ui.hint(format_args!(
+        "a private or quarantined path is sent only if you name it; if all readers of the cache may have these, run `{command}`"
+    ));
+}
