@@ -40,7 +40,7 @@ impl MarkdownPage {
     }
 }
 
-/// The first block of code after a heading of a page.
+/// The first block of code after a heading of a page, whose name is relative to `docs/`.
 pub(crate) fn example(page: &str, heading: &str) -> String {
     let text = std::fs::read_to_string(repository("docs").join(page)).unwrap();
     let (_, section) = text.split_once(&format!("# {heading}\n")).expect(heading);

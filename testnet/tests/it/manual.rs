@@ -13,7 +13,11 @@ use crate::docs::{MarkdownPage, recipe, repository};
 mod reference;
 
 fn pages() -> Vec<MarkdownPage> {
-    let mut files = vec![repository("README.md"), repository("CONTRIBUTING.md")];
+    let mut files = vec![
+        repository("README.md"),
+        repository("CHANGELOG.md"),
+        repository("CONTRIBUTING.md"),
+    ];
     add_pages(&repository("docs"), &mut files);
     files.iter().map(|file| MarkdownPage::read(file)).collect()
 }
