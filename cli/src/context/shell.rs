@@ -4,10 +4,10 @@
 use std::env;
 use std::ffi::OsStr;
 
-use attic_node_core::api::command_hints::{NodeLocation, ShellContext};
+use attic_node_core::api::command_hints::{NodeLocation, PIPED_TOKEN, ShellContext};
 use rustix::process::geteuid;
 
-use crate::context::{Context, TOKEN_VARIABLE, token_in_environment};
+use crate::context::{Context, token_in_environment};
 use crate::machine::conf::sudo_user;
 use crate::shell::{file_option, quote, quote_path};
 
@@ -28,6 +28,13 @@ impl Context {
         if self.is_for_service() {
             return ShellContext::new(NodeLocation::Service);
         }
+        let uses_sudo = !geteuid().is_root() || sudo_user().is_some();
+        // Root's own shell needs no sudo, which that machine may not have.
+        let sudo = if uses_sudo { "sudo " } else { "" };
+        let mut root_options = self.options_for_root() + &token_file;
+        if uses_sudo && token_file.is_empty() && token_in_environment().is_some() {
+            root_options += PIPED_TOKEN;
+        }
         ShellContext {
             location: if self.has_named_endpoint() {
                 NodeLocation::Endpoint
@@ -35,8 +42,8 @@ impl Context {
                 NodeLocation::RunByUser
             },
             options: self.options_for_user() + &token_file,
-            root_program: format!("{}{}", sudo_with_token(), program_for_root()),
-            root_options: self.options_for_root() + &token_file,
+            root_program: format!("{sudo}{}", program_for_root()),
+            root_options,
         }
     }
 
@@ -73,17 +80,6 @@ impl Context {
 /// Whether the environment variable `name` has this value, so that a hint need not repeat it as an option.
 fn is_variable(name: &str, value: Option<impl AsRef<OsStr>>) -> bool {
     env::var_os(name).as_deref() == value.as_ref().map(AsRef::as_ref)
-}
-
-/// The `sudo` prefix for a hint. It is empty in root's own shell, since that machine may not have sudo.
-fn sudo_with_token() -> String {
-    if geteuid().is_root() && sudo_user().is_none() {
-        String::new()
-    } else if token_in_environment().is_some() {
-        format!("sudo --preserve-env={TOKEN_VARIABLE} ")
-    } else {
-        "sudo ".to_owned()
-    }
 }
 
 /// The name by which root can run this program. It may be a full path, since sudo replaces the user's `PATH`.

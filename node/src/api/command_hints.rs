@@ -61,6 +61,9 @@ impl ShellContext {
             }
         };
         match own {
+            Some(own) if options.ends_with(PIPED_TOKEN) => {
+                format!("printenv ATTIC_NODE_TOKEN | {program} {own}{options}{foreign}")
+            }
             Some(own) => format!("{program} {own}{options}{foreign}"),
             None => format!("{program} {arguments}"),
         }
@@ -138,6 +141,8 @@ fn is_one_of<const N: usize>(arguments: &str, commands: [&str; N]) -> bool {
         .any(|rest| !rest.starts_with(char::is_alphanumeric))
 }
 
+/// The last of the options if the user's token must pass `sudo`, which logs the variables that it keeps.
+pub const PIPED_TOKEN: &str = " --token-file -";
 const PROGRAM: &str = "attic-node";
 /// These subcommands change the machine, whichever node the user talks to.
 const MACHINE_COMMANDS: [&str; 4] = ["build-once off", "build-once on", "install", "uninstall"];
