@@ -6,6 +6,7 @@ use attic_node_core::api::{
 };
 use attic_node_core::config::keys::NIXOS_KEY;
 use attic_store::cache_name::CacheName;
+use serde_json::json;
 
 use crate::args::flags::{ConfirmArgs, JsonArgs};
 use crate::args::{
@@ -241,7 +242,11 @@ async fn destroy(
 ) -> Result<()> {
     let ui = &context.ui;
     let client = context.client()?;
-    let view = client.cache(cache).await?;
+    let view = match client.cache(cache).await {
+        // The right to destroy a private cache does not include the right to see it.
+        Err(error) if error.status() == Some(403) => json!({ "name": cache }),
+        view => json!(view?),
+    };
     let question = format_args!("Destroy cache \"{cache}\" with all its paths and its key?");
     ui.confirm(confirm, question)?;
     client.destroy_cache(cache).await?;
