@@ -42,9 +42,17 @@ pub(crate) async fn set_rights(
         return Err(Failure::new(ErrorKind::Conflict, message));
     }
     let old = &member.scopes;
-    let read = change.read.unwrap_or_else(|| patterns(old.read()));
     let write = change.write.unwrap_or_else(|| patterns(old.write()));
     let role = change.role.map_or(member.role, Into::into);
+    let mut read = patterns(old.read());
+    // A new keeper gets the default of its role, as from a ticket.
+    if role == Role::Keeper
+        && member.role != role
+        && read.iter().any(|pattern| pattern == CachePattern::PUBLIC)
+    {
+        read = vec!["*".to_owned()];
+    }
+    let read = change.read.unwrap_or(read);
     let mut scopes = parse_scopes(&read, &write)?;
     let was_keyless = cluster.is_keyless(member.node);
     if change.no_key.unwrap_or(was_keyless) {
