@@ -40,7 +40,7 @@ cargo check --quiet --offline --locked --target-dir "$target_dir" || fail "the p
 # The copy now plays a clone in which somebody works.
 ln -s . "$work/link"
 mkdir -p .git docs target cli/fuzz/target
-touch README.md CONTRIBUTING.md docs/page.md cli/src/main.rs~
+touch README.md CHANGELOG.md CONTRIBUTING.md docs/page.md cli/src/main.rs~
 ln -sfn "$source" result
 [ "$(source_of "$work/link/source")" = "$source" ] || fail "the manual, a build or a symbolic link changes the source"
 

@@ -8,7 +8,7 @@ let
       # Behind a symbolic link, `path` does not begin with the root's path. So its neighbours tell where it is.
       isBeside = file: builtins.pathExists "${dirOf path}/${file}";
 
-      isManual = isNamed "docs|README[.]md|CONTRIBUTING[.]md" && isBeside "flake.nix";
+      isManual = isNamed "docs|README[.]md|CHANGELOG[.]md|CONTRIBUTING[.]md" && isBeside "flake.nix";
       isHidden = isNamed "[.].*" && name != ".cargo" && isBeside "flake.nix";
       isBuilt = (name == "target" && isBeside "Cargo.toml") || (type == "symlink" && isNamed "result(-.*)?");
       isLitter = isNamed ".*~|[.]?#.*|[.].*[.]sw[a-p]|[.]DS_Store|[.]direnv";
