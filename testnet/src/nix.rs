@@ -248,7 +248,7 @@ impl NixClient {
     }
 
     /// Builds a Nix expression and gives the paths of its outputs. A function `run name script` is
-    /// in scope, which makes a derivation that runs a shell script.
+    /// in scope, which makes a derivation that runs a shell script. So does `package`, with a `src`.
     #[track_caller]
     pub fn build(&self, expression: &str) -> Vec<String> {
         let args = ["--no-out-link", "--quiet", "-E", &with_run(expression)];
@@ -316,10 +316,16 @@ impl NixKeyPair {
 }
 
 fn with_run(expression: &str) -> String {
-    let run = "name: script: derivation { inherit name; system = builtins.currentSystem; \
-               builder = \"/bin/sh\"; PATH = \"/usr/bin:/bin\"; args = [ \"-ec\" script ]; }";
-    format!("let run = {run}; in {expression}")
+    let make = "more: name: script: derivation (more // { inherit name; system = builtins.currentSystem; \
+                builder = \"/bin/sh\"; PATH = \"/usr/bin:/bin\"; args = [ \"-ec\" script ]; })";
+    format!(
+        "let make = {make}; run = make {{}}; package = make {{ src = {EMPTY_TREE}; }}; in {expression}"
+    )
 }
+
+/// An expression for a source tree, which makes a build a package.
+pub const EMPTY_TREE: &str =
+    r#"builtins.path { name = "empty"; path = /usr; filter = _: _: false; }"#;
 
 /// Builds a path in the host's store with a shell script. Unlike an added path, it needs a signature.
 #[track_caller]
@@ -328,10 +334,11 @@ pub fn built_path(name: &str, script: &str) -> String {
     NixClient::host().build(&expression).remove(0)
 }
 
-/// A [`built_path`] of `len` incompressible bytes.
+/// Like [`built_path`], for a package of `len` incompressible bytes.
 #[track_caller]
 pub fn random_path(name: &str, len: usize) -> String {
-    built_path(name, &format!("head -c {len} /dev/urandom > $out"))
+    let expression = format!("package \"{name}\" ''head -c {len} /dev/urandom > $out''");
+    NixClient::host().build(&expression).remove(0)
 }
 
 /// The settings of a store URL for this compression. Nix's own level of xz would take most of a test's time.

@@ -15,10 +15,10 @@ pub(super) fn build_once(repeat: u32) -> Vec<ResultRow> {
     let [builder, member] = [(); 2].map(|()| DebianContainer::boot(&mut network, files.path()));
     // Otherwise systemd would end the sleep below.
     member.root_ok("mkdir /etc/systemd/system/attic-node.service.d; printf '[Service]\\nWatchdogSec=0\\n' > /etc/systemd/system/attic-node.service.d/sleep.conf");
-    builder.root_ok("/mnt/attic-node install --share-builds");
+    builder.root_ok("/mnt/attic-node install --share-builds --packages-only=false");
     let ticket = builder.root_ok("attic-node invite --write main").stdout;
     member.root_ok(&format!(
-        "/mnt/attic-node install --share-builds --build-once {ticket}"
+        "/mnt/attic-node install --share-builds --packages-only=false --build-once {ticket}"
     ));
 
     let count = env_number("ATTIC_NODE_BENCH_PATHS", 200);

@@ -76,6 +76,6 @@ pub(super) fn graph(serial: u32, count: u64, attributes: &str) -> String {
     )
 }
 
-const RECIPE: &str = "--share-store --push main --build-once";
+const RECIPE: &str = "--share-store --push main --packages-only=false --build-once";
 /// As `writeText` has them. Nix asks neither a cache nor its build hook about such a derivation.
 const LOCAL: &str = "preferLocalBuild = true; allowSubstitutes = false;";

@@ -6,7 +6,7 @@ use testnet::netns::NetnsHandle;
 use testnet::node::{ISOLATED, TestNode};
 use testnet::program::ProgramOutcome;
 
-use crate::workstation::Workstation;
+use crate::workstation::{Workstation, package};
 
 /// The advised command that begins with these arguments.
 #[track_caller]
@@ -74,7 +74,7 @@ fn a_failed_flush_names_the_command_that_drops_the_build_and_keeps_its_filter() 
     let enqueue = |path| user.run_ok(&format!("OUT_PATHS={path} attic-node hook {options}"));
     enqueue(&large);
     let failed = user.run(&format!(
-        "attic-node queue flush main --exclude 'sec*' {options}"
+        "attic-node queue flush main --packages-only=false --exclude 'sec*' {options}"
     ));
     enqueue(&secret);
     user.run_ok(&advised_command(&failed.exits_with(1), "queue flush"));
@@ -87,11 +87,8 @@ fn a_failed_flush_names_the_command_that_drops_the_build_and_keeps_its_filter() 
 #[test]
 fn doctor_does_not_advise_sharing_builds_that_are_shared() {
     let user = Workstation::new();
-    let library = user.build("library", "echo > $out");
-    let app = user.build(
-        "app",
-        &format!("echo ${{builtins.storePath {library}}} > $out"),
-    );
+    let library = package("library", "echo > $out");
+    let app = user.build("app", &format!("echo ${{{library}}} > $out"));
     let shown = user.run(&format!(
         "attic-node up --listen 127.0.0.1:0 > log 2>&1 & trap \"kill $!; wait\" EXIT
         until attic-node share on --builds; do sleep 0.1; done 2> log

@@ -80,7 +80,7 @@ pub(crate) fn fetch_verified(nix: &NixClient, paths: &[&str]) {
 /// Builds a path that was never built before, so it has no signatures from earlier runs.
 pub(crate) fn fresh_path(nix: &NixClient, name: &str) -> String {
     let now = unix_time().as_nanos();
-    let expression = format!("run \"{name}\" ''echo {now} > $out''");
+    let expression = format!("package \"{name}\" ''echo {now} > $out''");
     nix.build(&expression).remove(0)
 }
 

@@ -9,7 +9,7 @@ use testnet::program::until;
 use testnet::proxy::FaultProxy;
 use testnet::sys::temp_dir;
 
-use crate::workstation::{Workstation, derivation};
+use crate::workstation::{Workstation, package};
 
 fn token_of(node: &TestNode, name: &str) -> String {
     let rights = [
@@ -385,7 +385,7 @@ fn a_running_watch_store_takes_up_a_new_login() {
          nix-build --no-substitute -E '{}'
          kill $!; wait $!",
         node.address(),
-        derivation("later", "echo > $out")
+        package("later", "echo > $out")
     ));
     node.run_ok(&["ls", "main"]).prints("-later");
 }

@@ -2,15 +2,16 @@
 
 mod builder;
 mod fake_nix;
+mod fetched;
 mod generated;
 mod health;
 mod holds;
 mod inputs;
-mod other_teams;
 mod packages;
 mod shells;
 mod tooling;
 mod workers;
+mod working_trees;
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
@@ -21,7 +22,7 @@ use std::time::Duration;
 use rustix::process::{Signal, kill_process};
 use testnet::cluster::ProcessCluster;
 use testnet::http::Request;
-use testnet::nix::{NixClient, built_path};
+use testnet::nix::{EMPTY_TREE, NixClient, built_path};
 use testnet::node::TestNode;
 use testnet::program::{self, attic_node, eventually, until};
 use testnet::sys::{NOBODY, base_name, dir_of_nobody, temp_dir, unix_time};
@@ -53,7 +54,7 @@ fn a_fetch_saves_the_time_of_its_build_once() {
         dir.path().display()
     );
     let slow = builder
-        .build(&format!(r#"run "slow" "{script}""#))
+        .build(&format!(r#"package "slow" "{script}""#))
         .remove(0);
     node.run_ok(&["queue", "flush", "main", "--wait"]);
     let untimed = fresh_path(&NixClient::host(), "pushed-by-hand");
@@ -111,7 +112,7 @@ fn a_manual_that_did_not_change_hides_no_build_time() {
     let builder = nix_with_hook(dir.path(), &node.data_dir().join("queue"));
     let versions = format!(
         r#"builtins.concatMap (version: (derivation {{
-             name = "tool"; system = builtins.currentSystem; builder = "/bin/sh"; outputs = [ "out" "man" ];
+             name = "tool"; src = {EMPTY_TREE}; system = builtins.currentSystem; builder = "/bin/sh"; outputs = [ "out" "man" ];
              args = [ "-c" "/bin/sleep 1; echo ${{version}} {} > $out; echo manual > $man" ];
            }}).all) [ "1" "2" "3" ]"#,
         dir.path().display()
@@ -223,7 +224,7 @@ fn a_remote_builder_queues_what_it_builds_for_others() {
             .set("builders", &builders);
         let path = fresh_path(&laptop, "remote");
         assert!(!Path::new(&laptop.query("--deriver", &[&path])[0]).exists());
-        node.run_ok(&["queue", "flush", "main"]);
+        node.run_ok(&["queue", "flush", "main", "--packages-only=false"]);
         assert_eq!(narinfo_status(&node, &path), 200, "{scheme}");
     }
 }
@@ -335,7 +336,13 @@ fn new_store_paths_are_pushed_automatically() {
     let nix = NixClient::empty();
     nix.add_file("watching-before", b"before");
     let root = nix.physical_path("/").display().to_string();
-    let watch = node.cli().start(&["watch-store", "main", "--store", &root]);
+    let watch = node.cli().start(&[
+        "watch-store",
+        "main",
+        "--packages-only=false",
+        "--store",
+        &root,
+    ]);
     watch.wait_for_stderr("Pushing new store paths");
     let path = add_build(&nix, "watching-new");
     until("it to be pushed", || narinfo_status(&node, &path) == 200);
@@ -349,7 +356,13 @@ fn a_stopped_watcher_pushes_the_last_paths_or_fails_and_names_them() {
     nix.add_file("before", b"before");
     let root = nix.physical_path("/").display().to_string();
     let watch = |node: &TestNode| {
-        let watch = node.cli().start(&["watch-store", "main", "--store", &root]);
+        let watch = node.cli().start(&[
+            "watch-store",
+            "main",
+            "--packages-only=false",
+            "--store",
+            &root,
+        ]);
         watch.wait_for_stderr("Pushing new store paths");
         watch
     };
@@ -371,7 +384,13 @@ fn a_second_signal_stops_a_watcher_at_once() {
     let nix = NixClient::empty();
     nix.add_file("before", b"before");
     let root = nix.physical_path("/").display().to_string();
-    let watcher = node.cli().start(&["watch-store", "main", "--store", &root]);
+    let watcher = node.cli().start(&[
+        "watch-store",
+        "main",
+        "--packages-only=false",
+        "--store",
+        &root,
+    ]);
     watcher.wait_for_stderr("Pushing new store paths");
     node.freeze();
     let path = add_build(&nix, "stuck");
@@ -393,6 +412,7 @@ fn a_watcher_reports_liveness_and_backlog() {
     let watch = node.cli().start(&[
         "watch-store",
         "main",
+        "--packages-only=false",
         "--store",
         &root,
         "--metrics-file",

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use tempfile::TempDir;
+use testnet::nix::EMPTY_TREE;
 use testnet::node::TestNode;
 use testnet::program::{self, ProgramOutcome};
 use testnet::sys::temp_dir;
@@ -89,6 +90,11 @@ pub(crate) fn derivation(name: &str, script: &str) -> String {
         r#"derivation {{ name = "{name}"; system = "{}-linux"; builder = "/bin/sh"; args = [ "-c" "{script}" ]; }}"#,
         std::env::consts::ARCH
     )
+}
+
+/// A [`derivation`] with a `src`, which automatic pushes send.
+pub(crate) fn package(name: &str, script: &str) -> String {
+    derivation(name, script).replacen("{ ", &format!("{{ src = {EMPTY_TREE}; "), 1)
 }
 
 const NIX_CONF: &str = "\

@@ -8,6 +8,8 @@ use rusqlite::Connection;
 use tempfile::TempDir;
 use tokio::time::{interval, timeout_at};
 
+use crate::api::path_filter::{PathFilter, QueuePushTarget};
+use crate::auto_push::queue::TARGET_FILE;
 use crate::caches::samples::nar_of_file;
 use crate::tests::member::TestMember;
 use crate::tests::world::{generous_deadline, path_info};
@@ -30,7 +32,7 @@ impl FakeNixStore {
         Self { root, database }
     }
 
-    /// Starts a node that shares the builds of this store.
+    /// Starts a node that shares the builds of this store, although they are no packages.
     pub(super) async fn start(&self) -> TestMember {
         let flags = [
             ("nix-store.root", self.root.path().to_str().unwrap()),
@@ -38,7 +40,20 @@ impl FakeNixStore {
             ("nix-store.share-local-builds", "true"),
             LONG_DEADLINE,
         ];
-        TestMember::with(&flags).await
+        let member = TestMember::with(&flags).await;
+        let target = QueuePushTarget {
+            cache: "main".parse().unwrap(),
+            filter: PathFilter::default(),
+            pushes_all_builds: true,
+        };
+        let queue = member.services.local.data.queue();
+        fs::create_dir_all(&queue).unwrap();
+        fs::write(
+            queue.join(TARGET_FILE),
+            serde_json::to_vec(&target).unwrap(),
+        )
+        .unwrap();
+        member
     }
 
     pub(super) fn build(&self, hash: StorePathHash, contents: &[u8]) -> PathInfo {

@@ -161,7 +161,7 @@ fn an_unattended_push_brings_a_quarantined_path_back_only_as_a_new_build() {
 
     built(&referrer);
     for _ in 0..2 {
-        let flushed = node.run(&["queue", "flush", "main"]);
+        let flushed = node.run(&["queue", "flush", "main", "--packages-only=false"]);
         flushed.exits_with(1).prints("is quarantined");
     }
     wait_all_return(&cluster, &[0, 1], &bad, 404);
@@ -174,7 +174,7 @@ fn an_unattended_push_brings_a_quarantined_path_back_only_as_a_new_build() {
     nix.run_ok("nix-store", &delete);
     build();
     built(&bad);
-    node.run_ok(&["queue", "flush", "main"]);
+    node.run_ok(&["queue", "flush", "main", "--packages-only=false"]);
     wait_all_return(&cluster, &[0, 1], &referrer, 200);
 }
 

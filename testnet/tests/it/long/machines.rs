@@ -11,7 +11,7 @@ use testnet::program::{self, ProgramOutcome, until};
 use testnet::sys::temp_dir;
 
 use crate::docs::repository;
-use crate::workstation::derivation;
+use crate::workstation::{derivation, package};
 
 mod admins;
 mod advice;
@@ -88,7 +88,7 @@ impl MachineLab {
 fn build(machine: &DebianContainer, name: &str) -> String {
     printed(machine.user(&format!(
         "nix-build --no-substitute -E '{}'",
-        derivation(name, "echo > $out")
+        package(name, "echo > $out")
     )))
 }
 

@@ -74,7 +74,7 @@ fn the_page_gives_the_advice_of_the_command_line() {
     browser.wait_for_text("Make a ticket");
     browser.evaluate("document.querySelectorAll('select')[1].value = 'main'");
     browser.press("Make a ticket");
-    browser.wait_for_text("--push main --packages-only");
+    browser.wait_for_text("--push main --build-once");
 
     let name = library.rsplit('/').next().unwrap();
     browser.open(&format!("{page}/#paths/main/{name}"));

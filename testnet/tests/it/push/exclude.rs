@@ -120,7 +120,14 @@ fn an_excluded_path_leaves_the_queue_and_its_log_is_not_sent() {
     let log = format!("/main/log/{}", base_name(&nix.instantiate(&expression)));
     let path = nix.build(&expression).remove(0);
     program::run(node.cli().command(&["hook"]).env("OUT_PATHS", &path)).succeeds();
-    let flushed = node.run_ok(&["queue", "flush", "main", "--exclude=*-image", "--json"]);
+    let flushed = node.run_ok(&[
+        "queue",
+        "flush",
+        "main",
+        "--exclude=*-image",
+        "--logs",
+        "--json",
+    ]);
     let events = json_lines(&flushed);
     assert_eq!(events[0]["path"], base_name(&path));
     assert_eq!(events[1]["pushed"], 0);

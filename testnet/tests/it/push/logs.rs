@@ -35,7 +35,7 @@ fn nix_log_shows_the_log_of_a_pushed_path() {
     for (name, compress) in [("extras-bzip2", "true"), ("extras-plain", "false")] {
         let (path, derivation) = built(name, "a line of the log", compress);
         let node = TestNode::start();
-        node.push(&[&path]).succeeds();
+        node.push(&["--logs", &path]).succeeds();
         let nix = NixClient::fresh(&node, "main");
         nix.run_ok("nix", &["log", "--store", &node.url("main"), &path])
             .prints("a line of the log");
@@ -66,7 +66,7 @@ fn logs_are_skipped_when_disabled_or_not_found() {
     let elsewhere = temp_dir();
     let check = |change: &dyn Fn(&mut Command)| {
         let node = TestNode::start();
-        let mut push = node.cli().push_command(&[&path]);
+        let mut push = node.cli().push_command(&["--logs", &path]);
         change(&mut push);
         program::run(&mut push).succeeds().prints("All done!");
         assert_eq!(log(&node, &derivation).0, 404);
@@ -89,7 +89,7 @@ fn an_unreadable_log_fails_no_path() {
     fs::create_dir_all(&folder).expect("make a directory");
     fs::write(folder.join(format!("{}.bz2", &base[2..])), "no bzip2").expect("write a log");
     let node = TestNode::start();
-    let mut push = node.cli().push_command(&[&path]);
+    let mut push = node.cli().push_command(&["--logs", &path]);
     push.env("NIX_LOG_DIR", dir.path());
     program::run(&mut push)
         .succeeds()
@@ -112,7 +112,15 @@ fn a_push_from_a_chroot_store_takes_its_paths_and_its_logs() {
     let only_there = nix.add_file("extras-only-there", b"only there");
 
     let node = TestNode::start();
-    node.run_ok(&["push", "main", "--store", root, &path, &only_there]);
+    node.run_ok(&[
+        "push",
+        "main",
+        "--logs",
+        "--store",
+        root,
+        &path,
+        &only_there,
+    ]);
     let fresh = NixClient::fresh(&node, "main");
     for path in [&path, &only_there] {
         fresh.realise(&[path]).succeeds();
@@ -130,7 +138,7 @@ fn debug_information_of_a_pushed_path_is_found_by_its_build_id() {
     let script = format!("mkdir -p {folder}; echo symbols > $out/{member}");
     let path = built_path("extras-separate-debug", &script);
     let node = TestNode::start();
-    node.push(&[&path]).succeeds();
+    node.push(&["--logs", &path]).succeeds();
     for ending in ["", ".debug"] {
         let found = node.get(&format!("/main/debuginfo/{id}{ending}"));
         assert_eq!(found.status, 200, "{}", found.text());
@@ -163,7 +171,9 @@ fn the_log_of_a_derivation_is_sent_once_under_its_escaped_name() {
     let store = outputs_with_one_log();
     let node = TestNode::start();
     let proxy = FaultProxy::clean(node.address());
-    store.push(&node.cli_through(&proxy), &[]).succeeds();
+    store
+        .push(&node.cli_through(&proxy), &["--logs"])
+        .succeeds();
     let target = format!("/main/log/{}-a%3F%3D.drv", "0".repeat(32));
     let sent = proxy.requests("/log/");
     let targets: Vec<&str> = sent.iter().map(|sent| sent.head.target.as_str()).collect();
@@ -179,7 +189,9 @@ fn a_refused_log_is_reported_once_and_fails_no_path() {
         ProxyFault::LateStatus(507).when(head.target.contains("/log/"))
     });
     proxy.release();
-    let pushed = store.push(&node.cli_through(&proxy), &[]).succeeds();
+    let pushed = store
+        .push(&node.cli_through(&proxy), &["--logs"])
+        .succeeds();
     let mut objects = json_lines(&pushed);
     objects.retain(|event| event["event"] == "object");
     assert_eq!(objects.len(), 1, "{pushed}");

@@ -40,7 +40,7 @@ fn enqueue(node: &TestNode, paths: &[&str]) {
 }
 
 fn flush(node: &TestNode, cache: &str) -> ProgramOutcome {
-    node.run(&["queue", "flush", cache])
+    node.run(&["queue", "flush", cache, "--packages-only=false"])
 }
 
 #[test]
@@ -54,15 +54,16 @@ fn the_queue_holds_back_a_private_path_and_its_referrers_until_it_is_pushed_by_h
     flush(&node, "main")
         .exits_with(1)
         .prints(&format!("it needs {}", base_name(&library)))
-        .prints(&format!("attic-node push main {app}`"));
+        .prints(&format!("attic-node push main {app} {library}`"));
     let statuses = || [&app, &library, &other].map(|path| narinfo_status(&node, path));
     assert_eq!(statuses(), [404, 404, 200]);
     node.run_ok(&["queue", "list"]).prints(base_name(&app));
 
     let warning = format!("{} comes from a private cache", base_name(&library));
-    node.run_ok(&["push", "main", "--dry-run", &app])
+    node.run_ok(&["push", "main", "--dry-run", &app, &library])
         .prints(&warning);
-    node.run_ok(&["push", "main", &app]).prints(&warning);
+    node.run_ok(&["push", "main", &app, &library])
+        .prints(&warning);
     assert_eq!(statuses(), [200; 3]);
     flush(&node, "main").succeeds();
 }
@@ -82,7 +83,9 @@ fn a_private_signature_holds_a_path_back_for_any_token_and_after_the_end_of_its_
         "--push=main",
     ]);
     enqueue(&node, &[&app]);
-    let mut flush = node.cli().command(&["queue", "flush", "main"]);
+    let mut flush = node
+        .cli()
+        .command(&["queue", "flush", "main", "--packages-only=false"]);
     program::run(flush.env("ATTIC_NODE_TOKEN", token.stdout.trim()))
         .exits_with(1)
         .prints("comes from a private cache");
@@ -156,6 +159,12 @@ fn a_private_path_that_only_an_excluded_build_needs_is_no_failure() {
     let (app, library) = app_and_library();
     NixClient::host().sign(&library, &create_team(&node));
     enqueue(&node, &[&app]);
-    node.run_ok(&["queue", "flush", "main", "--exclude=*-app"]);
+    node.run_ok(&[
+        "queue",
+        "flush",
+        "main",
+        "--packages-only=false",
+        "--exclude=*-app",
+    ]);
     assert_eq!(narinfo_status(&node, &library), 404);
 }

@@ -63,7 +63,7 @@ fn a_store_outside_nix_store_is_pushed_to_a_cache_of_its_own() {
     let refused = at_store(&mut cli.push_command(&[path])).exits_with(1);
     let create = format!("cache create NAME --store-dir {}", store.display());
     refused.prints(&create);
-    let create = create.replace("NAME", "elsewhere");
+    let create = create.replace("NAME", "elsewhere --public");
     let create: Vec<&str> = create.split(' ').collect();
     cli.run_ok(&create);
     at_store(&mut cli.command(&["push", "elsewhere", path])).succeeds();
@@ -125,7 +125,11 @@ fn the_store_in_the_settings_of_nix_is_pushed_from_and_watched() {
     program::run(&mut command(node.cli().push_command(&[&pushed]))).succeeds();
     node.read_complete(&pushed);
 
-    let watch = program::start(&mut command(node.cli().command(&["watch-store", "main"])));
+    let watch = program::start(&mut command(node.cli().command(&[
+        "watch-store",
+        "main",
+        "--packages-only=false",
+    ])));
     watch.wait_for_stderr("Pushing new store paths");
     let watched = random_path("watched", 1000);
     let to = dir.path().join("my store").display().to_string();

@@ -101,6 +101,11 @@ fn damage_in_the_only_copy_is_a_miss_and_is_sent_only_if_the_nar_is_withheld() {
     for (len, is_withheld) in [(2 << 20, true), (65 << 20, false)] {
         let builds = format!("share-local-builds = true\nshare-sources = true\n{LONG_DEADLINE}");
         let sharing = SharingCluster::new(&[&builds, LONG_DEADLINE]);
+        let worker =
+            sharing.nodes[0]
+                .cli()
+                .start(&["queue", "run", "main", "--packages-only=false"]);
+        worker.wait_for_stderr("Pushing the paths");
         let path = sharing.stores[0].add_file("tool-1.0", &vec![7; len]);
         let database = sharing.stores[0].physical_path("/nix/var/nix/db/db.sqlite");
         let database = rusqlite::Connection::open(database).unwrap();

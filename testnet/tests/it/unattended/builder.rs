@@ -59,6 +59,11 @@ impl QueueingMachine {
         self.run("attic-node queue flush main")
     }
 
+    /// Flushes as a dedicated builder does.
+    pub(super) fn flush_all(&self) -> ProgramOutcome {
+        self.run("attic-node queue flush main --packages-only=false")
+    }
+
     /// Sorted, and without the hashes.
     pub(super) fn names_in_main(&self) -> Vec<String> {
         let listed = self.node.run_ok(&["ls", "main"]);
@@ -107,4 +112,13 @@ pub(super) fn linked(name: &str, input: &str) -> String {
 /// A derivation with more attributes.
 pub(super) fn with(derivation: &str, attributes: &str) -> String {
     derivation.replacen("{ ", &format!("{{ {attributes} "), 1)
+}
+
+/// The first `push` that a command has suggested.
+pub(super) fn advised_push(outcome: &ProgramOutcome) -> String {
+    let printed = format!("{}{}", outcome.stdout, outcome.stderr);
+    let mut quoted = printed.split('`');
+    let push = quoted.find(|text| text.starts_with("attic-node push"));
+    push.unwrap_or_else(|| panic!("no push in {outcome}"))
+        .to_owned()
 }

@@ -23,11 +23,11 @@ fn build_home(builder: &QueueingMachine, more: &str) {
 #[test]
 fn only_packages_and_the_files_that_they_refer_to_are_sent() {
     for (before, option, expected) in [
-        (":", "--packages-only", "defaults editor"),
-        ("rm /nix/store/*.drv", "--packages-only", ""),
+        (":", "", "defaults editor"),
+        ("rm /nix/store/*.drv", "", ""),
         (
             ":",
-            "",
+            "--packages-only=false",
             "defaults editor home mail netrc profile program prompt",
         ),
     ] {
@@ -44,8 +44,11 @@ fn only_packages_and_the_files_that_they_refer_to_are_sent() {
 #[test]
 fn a_private_tool_in_a_home_generation_is_no_failure() {
     for (option, expected) in [
-        ("--packages-only", "defaults editor"),
-        ("", "defaults editor mail program prompt"),
+        ("", "defaults editor"),
+        (
+            "--packages-only=false",
+            "defaults editor mail program prompt",
+        ),
     ] {
         let builder = QueueingMachine::new();
         builder.push("team", &builder.build(&library()));
@@ -65,8 +68,6 @@ fn a_dotfile_that_names_a_tree_is_no_package() {
     builder.run("mkdir themes").succeeds();
     builder.build(&derivation("config.fish", "echo secret ${./themes} > $out"));
     builder.build(&package("wrapper", "echo $src > $out"));
-    builder
-        .run("attic-node queue flush main --packages-only")
-        .succeeds();
+    builder.run("attic-node queue flush main").succeeds();
     assert_eq!(builder.names_in_main(), ["wrapper", "wrapper-tree"]);
 }

@@ -34,7 +34,9 @@ fn unpushed_builds_are_reported_with_their_cause_until_they_are_pushed() {
     await_status(&node, "absent");
 
     node.run_ok(&["cache", "configure", "main", "--quota", "1kB"]);
-    let worker = node.cli().start(&["queue", "run", "main"]);
+    let worker = node
+        .cli()
+        .start(&["queue", "run", "main", "--packages-only=false"]);
     await_status(&node, "quota");
     node.run(&["doctor", "--dry-run"]).prints("unpushed-secret");
     let public = node.get("/_node/v1/about").text();

@@ -51,7 +51,7 @@ fn a_source_that_an_upstreams_path_refers_to_is_public() {
     builder.push("team", &shell);
     let hello = distribution.package("hello", "echo hello > $out");
     let wrapper = distribution.package("wrapper", "echo $stdenv > $out");
-    builder.flush().succeeds();
+    builder.flush_all().succeeds();
     assert!(builder.is_public(&hello) && builder.is_public(&wrapper));
     assert!(!builder.is_public(&shell));
 }
@@ -68,7 +68,7 @@ fn a_quarantined_source_of_an_upstream_stops_no_build_and_stays_out() {
     let sign = format!("nix store sign --key-file {} {patch}", key.secret_file());
     builder.run(&sign).succeeds();
     let wrapper = distribution.package("wrapper", "echo $stdenv > $out");
-    builder.flush().succeeds();
+    builder.flush_all().succeeds();
     assert!(builder.is_public(&wrapper) && !builder.is_public(&patch));
 }
 
@@ -78,7 +78,7 @@ fn held_back(builder: &QueueingMachine) -> (String, String) {
     builder.push("team", &private);
     let app = builder.build(&linked("app", &library()));
     let advice = format!("publish the input with `attic-node push main {private}`");
-    builder.flush().fails().prints(&advice);
+    builder.flush_all().fails().prints(&advice);
     (app, private)
 }
 
@@ -92,7 +92,7 @@ fn either_advice_releases_a_held_back_build() {
         } else {
             builder.push("team", &app);
         }
-        builder.flush().succeeds();
+        builder.flush_all().succeeds();
         assert_eq!(builder.is_public(&app), is_published);
         let listed = builder.node.run_ok(&["queue", "list"]);
         listed.prints("Nothing is queued");
@@ -105,12 +105,12 @@ fn a_held_back_build_is_released_when_a_collected_input_is_published() {
     let (app, library) = held_back(&builder);
     let collect = format!("nix copy --to file://$PWD/copy {library}; nix-store --delete {library}");
     builder.run(&collect).succeeds();
-    builder.flush().fails();
+    builder.flush_all().fails();
     let copy =
         format!("nix copy --no-check-sigs --from file://$PWD/copy --to $PWD/other {library}");
     builder.run(&copy).succeeds();
     builder.push("main", &format!("--store other {library}"));
-    builder.flush().succeeds();
+    builder.flush_all().succeeds();
     assert!(builder.is_public(&app));
 }
 
@@ -121,7 +121,10 @@ fn the_derivation_of_a_queued_build_is_kept_until_the_build_is_evaluated() {
     let app = builder.build(&linked("app", &library()));
     let collect = "nix-store --gc --option keep-derivations false";
     builder.run(collect).succeeds();
-    builder.flush().fails().prints("-library, which comes from");
+    builder
+        .flush_all()
+        .fails()
+        .prints("-library, which comes from");
     assert!(!builder.is_public(&app));
     let left = builder
         .run(&format!("{collect} >&2; ls /nix/store"))
@@ -136,7 +139,7 @@ fn no_advice_lifts_a_quarantine() {
     let stdenv = builder.path_of(&distribution.stdenv);
     let bad = builder.build(&library());
     // A queued build from the second of its quarantine counts as a new one.
-    builder.flush().succeeds();
+    builder.flush_all().succeeds();
     builder.push("main", &format!("{stdenv} --ignore-upstream-cache-filter"));
     builder.node.run_ok(&["quarantine", "main", &stdenv, &bad]);
     let hello = distribution.package("hello", "echo hello > $out");
@@ -144,7 +147,7 @@ fn no_advice_lifts_a_quarantine() {
         "wrapper",
         &format!("echo ${{{}}} > $out", library()),
     ));
-    let refused = builder.flush().fails().stderr;
+    let refused = builder.flush_all().fails().stderr;
     for advice in refused
         .split('`')
         .filter(|text| text.starts_with("attic-node push"))
@@ -178,7 +181,7 @@ fn a_build_stays_held_back_without_its_derivation_also_if_an_earlier_version_hel
         );
         let wrapper = builder.build(&wrapper);
         for _ in 0..2 {
-            builder.flush().fails().prints(base_name(&library));
+            builder.flush_all().fails().prints(base_name(&library));
         }
         assert!(!builder.is_public(&app) && !builder.is_public(&wrapper));
     }
@@ -189,7 +192,7 @@ fn a_build_without_its_derivation_is_pushed_with_one_warning() {
     let builder = QueueingMachine::new();
     let paths = ["one", "two"].map(|name| builder.build(&derivation(name, "echo > $out")));
     builder.run("rm /nix/store/*.drv").succeeds();
-    let flushed = builder.flush().succeeds();
+    let flushed = builder.flush_all().succeeds();
     assert_eq!(flushed.stderr.matches("cannot be judged").count(), 1);
     assert!(paths.iter().all(|path| builder.is_public(path)));
 }

@@ -3,11 +3,11 @@
 use testnet::nix::path_infos;
 use testnet::sys::base_name;
 
-use super::builder::{QueueingMachine, library, linked};
+use super::builder::{QueueingMachine, advised_push, library, linked, package};
 use crate::workstation::derivation;
 
 #[test]
-fn a_build_from_a_private_input_stays_back_unless_exec_was_told_the_cache() {
+fn a_build_from_a_private_input_stays_back_until_a_push_names_it() {
     let builder = QueueingMachine::new();
     let private = builder.build(&library());
     builder
@@ -32,8 +32,11 @@ fn a_build_from_a_private_input_stays_back_unless_exec_was_told_the_cache() {
     let tool = linked("tool", &library());
     builder.build(&library());
     let ran = builder.run(&format!("attic-node exec main -- nix-build -E '{tool}'"));
-    let tool = ran.succeeds().prints("was built with").stdout;
-    assert!(builder.is_public(tool.trim()));
+    let refused = ran.exits_with(1).prints("which comes from a private cache");
+    let tool = refused.stdout.trim();
+    assert!(!builder.is_public(tool));
+    builder.run(&advised_push(&refused)).succeeds();
+    assert!(builder.is_public(tool));
     builder.run("attic-node queue flush team").succeeds();
     let from_published = builder.build(&linked("later", &linked("tool", &library())));
     builder.flush().succeeds();
@@ -109,27 +112,83 @@ fn the_builds_of_a_private_exec_that_has_not_pushed_them_stay_private() {
 }
 
 #[test]
-fn a_push_that_builds_for_a_private_cache_warns_first() {
+fn what_a_push_builds_for_a_private_cache_is_not_queued_for_the_public_one() {
     let builder = QueueingMachine::new();
-    let flake = format!("{{ outputs = _: {{ app = {}; }}; }}", library());
+    let flake = format!(
+        "{{ outputs = _: {{ app = {}; }}; }}",
+        linked("app", &library())
+    );
     let script = format!("mkdir flake; echo '{flake}' > flake/flake.nix");
     builder.run(&script).succeeds();
-    let push = |cache: &str| builder.run(&format!("attic-node push {cache} path:$PWD/flake#app"));
-    let warned = push("team").succeeds().stderr;
-    assert!(
-        warned.starts_with("warning: this machine may also push"),
-        "{warned}"
-    );
-    assert!(!push("main").succeeds().stderr.contains("may also push"));
+    let pushed = builder
+        .run("attic-node push team path:$PWD/flake#app")
+        .succeeds();
+    assert!(!pushed.stderr.contains("warning"), "{pushed}");
+    assert_eq!(builder.node.run_ok(&["ls", "team"]).lines().count(), 1);
+    builder.flush().succeeds();
+    assert_eq!(builder.names_in_main(), [""; 0]);
+}
+
+#[test]
+fn a_push_sends_a_private_or_quarantined_path_only_as_an_argument() {
+    for removal in [
+        "push team $lib",
+        "push main $lib; attic-node quarantine main $lib",
+    ] {
+        let builder = QueueingMachine::new();
+        let lib = builder.build(&library());
+        builder
+            .run(&format!("lib={lib}; attic-node {removal}"))
+            .succeeds();
+        let refer = |name: &str, to: &str| package(name, &format!("echo ${{{to}}} > $out"));
+        let dynamic = builder.build(&refer("dynamic", &library()));
+        let wrapper = builder.build(&refer("wrapper", &linked("static", &library())));
+        let other = builder.build(&package("other", "echo > $out"));
+        let push = format!("attic-node push main {dynamic} {wrapper} {other}");
+        builder
+            .run(&format!("{push} --dry-run"))
+            .exits_with(1)
+            .prints("4 paths cannot be pushed");
+        let refused = builder.run(&push).exits_with(1);
+        assert_eq!(builder.names_in_main(), ["other"]);
+
+        builder.run(&advised_push(&refused)).succeeds();
+        assert_eq!(
+            builder.names_in_main(),
+            ["dynamic", "library", "other", "static", "wrapper"]
+        );
+    }
+}
+
+#[test]
+fn contents_that_were_quarantined_by_path_stay_out_when_they_are_built_again() {
+    for (selection, returns) in [("$path", false), ("--by ci", true)] {
+        let builder = QueueingMachine::new();
+        let app = package("app", "echo secret > $out");
+        let path = builder.build(&app);
+        let token = builder.node.issue_token("ci", &["--push", "main"]);
+        // Nix records times in seconds.
+        builder
+            .run(&format!(
+                "path={path}; ATTIC_NODE_TOKEN={token} attic-node queue flush main; attic-node quarantine main {selection}; \
+                 nix-store --delete $path; now=$(date +%s); while [ $(date +%s) = $now ]; do sleep 0.05; done"
+            ))
+            .succeeds();
+        builder.build(&app);
+        assert_eq!(builder.flush().status.success(), returns, "{selection}");
+        assert_eq!(builder.is_public(&path), returns, "{selection}");
+        if !returns {
+            let listed = builder.run("attic-node queue list").succeeds();
+            builder.run(&advised_push(&listed)).succeeds();
+            assert!(builder.is_public(&path));
+        }
+    }
 }
 
 #[test]
 fn the_queue_is_pushed_without_running_nix_for_each_batch() {
     let builder = QueueingMachine::new();
-    let app = builder.build(&derivation(
-        "app",
-        &format!("echo ${{{}}} > $out", library()),
-    ));
+    let app = builder.build(&package("app", &format!("echo ${{{}}} > $out", library())));
     let script = "mkdir bin; printf '#!/bin/sh\necho \"$*\" >> calls\nexec /usr/bin/nix \"$@\"' > bin/nix; \
         chmod +x bin/nix; PATH=$PWD/bin:$PATH attic-node queue flush main; cat calls";
     let calls = builder.run(script).succeeds().stdout;

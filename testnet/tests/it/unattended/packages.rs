@@ -1,4 +1,4 @@
-//! With `--packages-only`, the derivation decides whether a build leaves the machine.
+//! The derivation decides whether a build leaves the machine.
 
 use std::fs;
 
@@ -6,7 +6,7 @@ use super::builder::{QueueingMachine, download, library, package, text_file, wit
 use crate::docs::example;
 use crate::workstation::derivation;
 
-const FLUSH: &str = "attic-node queue flush main --packages-only";
+const FLUSH: &str = "attic-node queue flush main";
 const LOCAL: &str = "preferLocalBuild = true;";
 
 /// Has the tree `code`, with a file and a subfolder.
@@ -151,18 +151,61 @@ fn has_log(builder: &QueueingMachine, path: &str) -> bool {
 }
 
 #[test]
-fn only_a_push_by_hand_sends_a_build_log() {
+fn a_build_log_is_sent_only_on_request() {
     let builder = QueueingMachine::new();
-    let noisy_download = download("kit.tar").replace(": > $out", "echo token; : > $out");
-    let paths = [package("tool", "echo token; echo > $out"), noisy_download]
-        .map(|build| builder.build(&build));
-    builder.run(FLUSH).succeeds();
-    assert_eq!(builder.names_in_main(), ["kit.tar", "tool"]);
-    assert!(paths.iter().all(|path| !has_log(&builder, path)));
+    for (number, command) in [
+        "nix-build -E \"$drv\"; attic-node queue flush main OPTION",
+        "nix-build -E \"$drv\"; attic-node push main ./result OPTION",
+        "attic-node exec main OPTION -- nix-build -E \"$drv\"",
+    ]
+    .iter()
+    .enumerate()
+    {
+        for (option, is_sent) in [("", false), ("--logs", true), ("--logs --no-logs", false)] {
+            let name = format!("tool-{number}-{}", option.len());
+            let drv = package(&name, "echo token; echo > $out");
+            let command = command.replace("OPTION", option);
+            let ran = builder.run(&format!("drv='{drv}'; {command}")).succeeds();
+            let path = ran.stdout.trim();
+            assert!(builder.is_public(path), "{command}");
+            assert_eq!(has_log(&builder, path), is_sent, "{command}");
+        }
+    }
+}
 
-    let by_hand = builder.build(&package("other", "echo token; echo > $out"));
-    builder.push("main", &by_hand);
-    assert!(has_log(&builder, &by_hand));
+#[test]
+fn a_download_leaves_only_as_a_reference_or_in_a_job() {
+    let builder = QueueingMachine::new();
+    builder.build(&text_file("dotfile", &format!("${{{}}}", download("vpn"))));
+    builder.build(&compiled("paid", &format!("src = {};", download("code"))));
+    builder.build(&package(
+        "game",
+        &format!("echo ${{{}}} > $out", download("levels")),
+    ));
+    builder.run(FLUSH).succeeds();
+    assert_eq!(builder.names_in_main(), ["game", "levels", "paid"]);
+    assert_eq!(builder.node.status().stayed_builds, 1);
+
+    let job = format!(
+        "attic-node exec main -- nix-build -E '{}'",
+        download("crate")
+    );
+    let path = builder.run(&job).succeeds().stdout;
+    assert!(builder.is_public(path.trim()));
+}
+
+#[test]
+fn names_that_the_shared_store_excludes_are_not_pushed() {
+    let builder = QueueingMachine::new();
+    for name in ["secret-app", "disk-image", "editor"] {
+        builder.build(&package(name, "echo > $out"));
+    }
+    builder
+        .run(&format!(
+            "ATTIC_NODE_NIX_STORE_EXCLUDE='secret-*' {FLUSH} --exclude '*-image'"
+        ))
+        .succeeds();
+    assert_eq!(builder.names_in_main(), ["editor"]);
 }
 
 #[test]
@@ -170,8 +213,8 @@ fn the_upgrade_steps_find_and_remove_logs_with_tokens() {
     let builder = QueueingMachine::new();
     let leaking = builder.build(&package("tool", "echo make TOKEN=abc; echo > $out"));
     let clean = builder.build(&package("other", "echo make; echo > $out"));
-    builder.flush().succeeds();
-    let script = example("operations/upgrade.md", "From 0.8.0 or older")
+    builder.run(&format!("{FLUSH} --logs")).succeeds();
+    let script = example("../CHANGELOG.md", "From 0.8.0 or older")
         .replace("http://127.0.0.1:7745/main", &builder.node.url("main"));
     assert_eq!(
         builder.run(&script).succeeds().into_lines(),
@@ -283,11 +326,11 @@ fn the_upgrade_steps_find_published_builds_that_are_no_packages() {
     builder.build(&compiled("settings", &settings));
     builder.build(&compiled("app", "src = ./code;"));
     builder.build(&download("code.tar"));
-    builder.flush().succeeds();
+    builder.flush_all().succeeds();
     builder
         .run(&format!("rm $(nix-store --query --deriver {initrd})"))
         .succeeds();
-    let script = example("operations/upgrade.md", "From 0.7.0 or older");
+    let script = example("../CHANGELOG.md", "From 0.7.0 or older");
     let found = builder.run(&script).succeeds().into_lines().join(" ");
     builder
         .run(&format!("attic-node rm main {found}"))

@@ -3,7 +3,7 @@
 use std::fs;
 
 use super::builder::{QueueingMachine, package, text_file, with};
-use crate::docs::repository;
+use crate::docs::example;
 use crate::workstation::derivation;
 
 /// A machine with a project in `project/`, whose shell has a linter and these attributes.
@@ -29,7 +29,7 @@ const ENTER: &str = "nix print-dev-env --file project > /dev/null";
 
 fn watching(script: &str) -> String {
     format!(
-        "mkfifo log; attic-node watch-store main 2> log & exec 3< log; read -r started <&3; \
+        "mkfifo log; attic-node watch-store main --packages-only=false 2> log & exec 3< log; read -r started <&3; \
          {script}; kill $!; cat <&3; wait $!"
     )
 }
@@ -37,9 +37,11 @@ fn watching(script: &str) -> String {
 #[test]
 fn each_unattended_push_sends_the_tools_of_a_shell_and_not_its_tree() {
     for script in [
-        format!("{ENTER}; attic-node queue flush main"),
+        format!("{ENTER}; attic-node queue flush main --packages-only=false"),
         format!("attic-node exec main -- {ENTER}"),
-        format!("{ENTER}; rm /nix/store/*.drv; attic-node queue flush main --exclude '*-dev'"),
+        format!(
+            "{ENTER}; rm /nix/store/*.drv; attic-node queue flush main --packages-only=false --exclude '*-dev'"
+        ),
         watching(ENTER),
     ] {
         let builder = with_project("src = ./.;");
@@ -55,7 +57,7 @@ fn a_jobs_shell_without_a_tree_and_a_package_with_the_name_of_a_shell_are_pushed
         .run(&format!("attic-node exec main -- {ENTER}"))
         .succeeds();
     builder.build(&derivation("python3-env", "echo ${./project} > $out"));
-    builder.flush().succeeds();
+    builder.flush_all().succeeds();
     let expected = [
         "app-env",
         "app-env-dev",
@@ -77,7 +79,7 @@ fn doctor_is_content_with_the_tools_of_a_shell_and_push_sends_all() {
     builder.run(&doctor).fails().prints("-linter");
     builder
         .run(&format!(
-            "nix print-dev-env {shell}; attic-node queue flush main"
+            "nix print-dev-env {shell}; attic-node queue flush main --packages-only=false"
         ))
         .succeeds();
     builder.run(&doctor).succeeds();
@@ -102,7 +104,7 @@ fn with_password() -> QueueingMachine {
 
 #[test]
 fn neither_kind_of_shell_publishes_a_password() {
-    let flush = "attic-node queue flush main --exclude 'app-dev'";
+    let flush = "attic-node queue flush main --packages-only=false --exclude 'app-dev'";
     for enter in [ENTER, "nix-build project"] {
         for script in [
             format!("{enter}; {flush}"),
@@ -144,14 +146,7 @@ fn the_upgrade_steps_find_a_published_shell_with_its_files() {
     builder.run(&format!("{ENTER} --profile shell")).succeeds();
     builder.push("main", "./shell");
     builder.push("main", &builder.build(&package("editor", "echo > $out")));
-    let page = fs::read_to_string(repository("docs/operations/upgrade.md")).unwrap();
-    let (_, step) = page.split_once("working trees").unwrap();
-    let script = step
-        .split("```")
-        .nth(1)
-        .unwrap()
-        .strip_prefix("sh")
-        .unwrap();
+    let script = example("../CHANGELOG.md", "From 0.6.0 or older");
     let script = script.replace("http://127.0.0.1:7745/main", &builder.node.url("main"));
     let found = builder.run(&script).succeeds().into_lines().join(" ");
     builder

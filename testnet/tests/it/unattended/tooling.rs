@@ -19,10 +19,10 @@ fn tooling_is_no_private_input_even_after_a_collection() {
 
     let helper = builder.build(&helper);
     let collect = format!("nix-store --delete --ignore-liveness {helper}");
-    builder.flush().succeeds();
+    builder.flush_all().succeeds();
     let later = builder.build(&environment("later"));
     builder.run(&collect).succeeds();
-    builder.flush().succeeds();
+    builder.flush_all().succeeds();
     assert!(builder.is_public(&later));
 
     let job = environment("job");
@@ -43,11 +43,11 @@ fn a_build_with_a_private_setup_hook_is_sent_and_the_log_names_the_hook() {
         &format!("hook = {hook};"),
     ));
     builder
-        .flush()
+        .flush_all()
         .succeeds()
         .prints("-hook is private, but as a small text it holds no build back");
     builder.build(&package("referrer", &format!("echo ${{{hook}}} > $out")));
-    builder.flush().fails();
+    builder.flush_all().fails();
     assert_eq!(builder.names_in_main(), ["app"]);
 }
 
@@ -75,7 +75,7 @@ fn an_image_with_any_other_private_input_stays_back() {
         images.push(builder.build(&image));
         builder.push("team", &builder.path_of(&input));
     }
-    builder.flush().fails();
+    builder.flush_all().fails();
     for image in images {
         assert!(!builder.is_public(&image), "{image}");
     }
@@ -95,10 +95,10 @@ fn one_command_frees_a_build_from_many_private_downloads_and_publishes_no_tree()
         &package("app", "echo > $out"),
         &format!("inputs = {inputs};"),
     ));
-    let refused = builder.flush().fails().stderr;
+    let refused = builder.flush_all().fails().stderr;
     let advice = refused.split("publish the inputs with `").nth(1).unwrap();
     builder.run(advice.split('`').next().unwrap()).succeeds();
-    builder.flush().succeeds();
+    builder.flush_all().succeeds();
     assert!(builder.is_public(&app));
     assert!(!builder.names_in_main().contains(&"library-tree".to_owned()));
 }
@@ -134,7 +134,7 @@ fn an_unsigned_build_is_public_if_an_upstream_has_signed_the_same_bytes() {
                 upstream.url()
             ))
             .succeeds();
-        assert_eq!(builder.flush().status.success(), is_public, "{script}");
+        assert_eq!(builder.flush_all().status.success(), is_public, "{script}");
         assert_eq!(builds.map(|path| builder.is_public(&path)), [is_public; 2]);
     }
 }

@@ -42,9 +42,14 @@ impl QueueUser {
         command
     }
 
-    /// Starts a command that pushes.
+    /// A command that pushes. The fake Nix has no derivations, so none of its paths is a package.
+    fn pusher(&self, line: &str) -> Command {
+        self.nix
+            .used_by(self.command(&format!("{line} --packages-only=false")))
+    }
+
     fn start(&self, line: &str) -> RunningProgram {
-        program::start(&mut self.nix.used_by(self.command(line)))
+        program::start(&mut self.pusher(line))
     }
 
     /// Starts a worker and waits for its ready message.
@@ -59,7 +64,7 @@ impl QueueUser {
     /// user namespace.
     #[track_caller]
     fn start_worker_without_inotify(&self, line: &str) -> RunningProgram {
-        let worker = self.nix.used_by(self.command(line));
+        let worker = self.pusher(line);
         let script = r#"echo 0 > /proc/sys/user/max_inotify_instances; exec "$0" "$@""#;
         let mut command = Command::new("unshare");
         command.args(["--map-root-user", "sh", "-ec", script]);

@@ -143,27 +143,25 @@ fn builds_are_pushed_where_the_daemon_admits_only_some_users() {
 }
 
 #[test]
-fn exclusions_stay_until_install_gets_the_same_option_again() {
+fn each_install_adds_to_the_excluded_names() {
     let mut lab = MachineLab::new();
     let machine = lab.machine();
-    machine
-        .root("attic-node install --exclude '*.iso'")
-        .exits_with(2)
-        .prints("--push");
-    machine.root_ok("attic-node install --push main --exclude '*.iso' --size-max 1MB");
+    machine.root_ok("attic-node install --exclude '*.iso'");
+    machine.root_ok("attic-node install --push main --size-max 1MB");
     machine.root_ok("attic-node install --push main --exclude '*-image'");
     machine
         .root_ok("attic-node install --push main")
-        .prints("--exclude=*-image --size-max=1MB");
+        .prints("--exclude=*.iso --exclude=*-image --size-max=1MB");
     machine
         .root("attic-node install --push missing")
         .exits_with(1)
         .prints("still pushed to \"main\"");
     let image = build(&machine, "disk-image");
-    await_path(&machine, &build(&machine, "small.iso"));
+    build(&machine, "disk.iso");
+    await_path(&machine, &build(&machine, "editor"));
     let list = "attic-node queue list --queue /var/lib/attic-node/queue";
     until("an empty queue", || printed(machine.root(list)).is_empty());
-    assert!(!printed(machine.root("attic-node ls main")).contains("disk-image"));
+    assert!(!printed(machine.root("attic-node ls main")).contains("-disk"));
     machine
         .root(&format!("attic-node doctor {image}"))
         .exits_with(1)
@@ -186,9 +184,9 @@ fn a_filter_applies_to_paths_that_were_queued_while_the_pusher_was_stopped() {
     assert!(!printed(machine.root("attic-node ls main")).contains("-image"));
 
     build(&machine, "third-image");
-    machine
-        .root_ok("attic-node install --no-push")
-        .prints("--push CACHE '--exclude=*-image'");
+    machine.root_ok("attic-node install --no-push; attic-node install --push main");
+    await_path(&machine, &build(&machine, "editor"));
+    assert!(!printed(machine.root("attic-node ls main")).contains("-image"));
 }
 
 #[test]

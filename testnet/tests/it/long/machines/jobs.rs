@@ -397,6 +397,36 @@ fn a_job_runs_the_operators_hook_and_leaves_out_sources_and_the_builds_of_an_exe
 }
 
 #[test]
+fn a_job_pushes_only_the_packages_among_the_builds_of_other_users() {
+    let site = CiRunnerFixture::new();
+    let build_dotfile = |user: &str, name: &str| {
+        let dotfile = derivation(name, "echo > $out");
+        printed(site.run_as(
+            user,
+            &format!("NIX_REMOTE=daemon nix-build --no-out-link -E '{dotfile}'"),
+        ))
+    };
+    site.step(1, "attic-node ci start main").succeeds();
+    let paths = [
+        build_dotfile("root", "of-root"),
+        build_dotfile("alice", "of-alice"),
+        build(&site.runner, "package"),
+    ];
+    let finished = site.step(1, "attic-node ci finish").succeeds();
+    assert!(!finished.stderr.contains("of-alice"), "{finished}");
+    assert_eq!(
+        paths.each_ref().map(|path| site.has(path)),
+        [true, false, true]
+    );
+
+    let by_sudo = "SUDO_USER=alice SUDO_UID=$(id -u alice) attic-node ci";
+    site.step(2, &format!("{by_sudo} start main")).succeeds();
+    let own = build_dotfile("alice", "of-the-job");
+    site.step(2, &format!("{by_sudo} finish")).succeeds();
+    assert!(site.has(&own));
+}
+
+#[test]
 fn a_path_that_is_gone_before_its_push_fails_the_job() {
     let site = CiRunnerFixture::new();
     site.step(1, "attic-node ci start main").succeeds();

@@ -85,7 +85,7 @@ fn launchd_runs_the_jobs_from_install_to_uninstall() {
 fn the_plists_of_an_earlier_version_are_upgraded_and_removed() {
     let mut lab = MachineLab::new();
     let machine = like_a_mac(&mut lab);
-    machine.root_ok("/mnt/attic-node install --push main --exclude 'secret*'");
+    machine.root_ok("/mnt/attic-node install --push main --size-max 1GB");
     let plists = || printed(machine.root(&format!("cat {JOBS}/attic-node*")));
     let current = plists();
     let go_back = format!(

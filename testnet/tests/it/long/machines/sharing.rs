@@ -6,7 +6,7 @@ use testnet::machine::DebianContainer;
 use testnet::nix::{NixClient, NixKeyPair};
 use testnet::program::until;
 
-use super::{MachineLab, await_path, build, derivation, printed, wait_for_output};
+use super::{MachineLab, await_path, build, package, printed, wait_for_output};
 
 fn status(machine: &DebianContainer) -> SharingStatus {
     serde_json::from_str(&printed(machine.root("attic-node share status --json"))).unwrap()
@@ -77,7 +77,7 @@ fn a_source_that_a_shared_build_needs_raises_no_alarm() {
     let mut lab = MachineLab::new();
     let machine = lab.machine();
     machine.root_ok("attic-node install --share-builds; attic-node cluster init");
-    let app = derivation("app", "echo ${./source} > $out");
+    let app = package("app", "echo ${./source} > $out");
     machine.root_ok(&format!(
         "echo > source; nix-build --no-substitute -E '{app}'"
     ));

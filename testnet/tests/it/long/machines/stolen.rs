@@ -3,11 +3,11 @@
 use testnet::machine::DebianContainer;
 use testnet::program::until;
 
-use super::{MachineLab, await_path, build, derivation, fetch, printed, replace_key, trusts};
+use super::{MachineLab, await_path, build, fetch, package, printed, replace_key, trusts};
 
 /// Its contents are the machine's name, so each machine builds other ones.
 fn library() -> String {
-    derivation("library", "read name < /etc/built-on; echo $name > $out")
+    package("library", "read name < /etc/built-on; echo $name > $out")
 }
 
 fn build_library(machine: &DebianContainer, name: &str) -> String {
@@ -17,14 +17,14 @@ fn build_library(machine: &DebianContainer, name: &str) -> String {
 }
 
 fn build_on_library(machine: &DebianContainer, name: &str) -> String {
-    let app = derivation(name, "echo ${library} > $out");
+    let app = package(name, "echo ${library} > $out");
     let expression = format!("let library = {}; in {app}", library());
     printed(machine.user(&format!("nix-build -E '{expression}'")))
 }
 
 /// Copies the library, as a static link does.
 fn link_library(machine: &DebianContainer, name: &str) -> String {
-    let app = derivation(name, "read name < ${library}; echo $name > $out");
+    let app = package(name, "read name < ${library}; echo $name > $out");
     let expression = format!("let library = {}; in {app}", library());
     printed(machine.user(&format!("nix-build --no-out-link -E '{expression}'")))
 }

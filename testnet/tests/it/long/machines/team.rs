@@ -10,7 +10,7 @@ use testnet::static_cache::StaticCache;
 use testnet::sys::{temp_dir, write_private};
 use testnet::tinyproxy::TinyproxyServer;
 
-use super::{MachineLab, await_path, build, derivation, fetch, printed, trusts};
+use super::{MachineLab, await_path, build, derivation, fetch, package, printed, trusts};
 
 fn is_listed(machine: &DebianContainer, name: &str) -> bool {
     printed(machine.root("attic-node ls main")).contains(name)
@@ -203,7 +203,7 @@ fn the_last_build_of_a_keyless_laptop_reaches_the_team_before_it_is_off() {
     laptop.root_ok(&format!(
         "attic-node install {ticket} --share-store --push main --build-once"
     ));
-    let last = derivation("last", "/bin/head -c 5000000 /dev/urandom > $out");
+    let last = package("last", "/bin/head -c 5000000 /dev/urandom > $out");
     let built = laptop.root(&format!(
         "nix-build --store daemon --no-substitute -E '{last}'; systemctl poweroff"
     ));
@@ -236,7 +236,7 @@ fn the_service_leaves_the_builds_of_a_private_exec_alone_even_if_that_is_killed(
         machine.root("attic-node token create --sub alice --validity 1d --push team --pull team"),
     );
     let exec = |name: &str, then: &str| {
-        let build = derivation(name, "echo > $out");
+        let build = package(name, "echo > $out");
         machine.user(&format!(
             "cat > job <<'END'\nnix-build -E '{build}'; {then}\nEND\n\
              ATTIC_NODE_TOKEN={token} attic-node exec team -- sh job"
@@ -259,6 +259,48 @@ fn the_service_leaves_the_builds_of_a_private_exec_alone_even_if_that_is_killed(
     assert!(!is_listed(&machine, "-of-a-job"));
     machine.root_ok(&format!("{job}; attic-node ci finish"));
 
-    machine.root_ok("attic-node share on --builds");
-    exec("shared", "true").succeeds().prints("share pause");
+    let app = derivation("of-a-push", "echo ${part} > $out");
+    let part = derivation("part", "echo > $out");
+    let [app, part] = [app, part].map(|build| build.replacen("{ ", "{ src = ./.; ", 1));
+    machine
+        .user(&format!(
+            "mkdir flake; echo '{{ outputs = _: rec {{ part = {part}; app = {app}; }}; }}' > flake/flake.nix; \
+             ATTIC_NODE_TOKEN={token} attic-node push team path:$PWD/flake#app --no-closure"
+        ))
+        .succeeds();
+    machine.root_ok("attic-node queue flush main --wait");
+    assert!(!is_listed(&machine, "-part") && !is_listed(&machine, "-of-a-push"));
+}
+
+#[test]
+fn a_shared_store_withholds_the_builds_for_a_private_cache_before_that_has_them() {
+    let mut lab = MachineLab::new();
+    let [builder, colleague] = [(); 2].map(|()| lab.machine());
+    builder.root_ok("attic-node install --share-builds; attic-node cache create team");
+    let ticket = printed(builder.root("attic-node invite"));
+    colleague.root_ok(&format!("attic-node install {ticket}"));
+    let token = printed(
+        builder.root("attic-node token create --sub alice --validity 1d --push team --pull team"),
+    );
+    let exec = |name: &str| {
+        let build = package(name, "echo > $out");
+        format!(
+            "ATTIC_NODE_TOKEN={token} attic-node exec team --exclude {name} -- nix-build -E '{build}'"
+        )
+    };
+    // Root's Nix builds without the daemon.
+    let private = [
+        builder.user(&exec("of-alice")),
+        builder.root(&exec("of-root")),
+    ]
+    .map(printed);
+    await_path(&colleague, &build(&builder, "ordinary"));
+    for path in private {
+        let hash = &path["/nix/store/".len()..][..32];
+        colleague
+            .user(&format!(
+                "curl -fs http://127.0.0.1:7745/main/{hash}.narinfo"
+            ))
+            .fails();
+    }
 }

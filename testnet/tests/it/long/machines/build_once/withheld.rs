@@ -14,7 +14,7 @@ fn private_builds_and_a_shell_with_a_tree_are_built_by_each() {
         &mut lab,
         MachineLab::machine,
         ["anna", "ben"],
-        "--push main",
+        "--push main --packages-only=false",
     );
     for machine in [&anna, &ben] {
         machine.root_ok(&format!(
@@ -68,9 +68,9 @@ fn private_builds_and_a_shell_with_a_tree_are_built_by_each() {
 }
 
 #[test]
-fn with_packages_only_a_build_without_src_is_neither_awaited_nor_shared() {
+fn a_build_without_src_is_neither_awaited_nor_shared() {
     let mut lab = MachineLab::new();
-    let options = "--push main --packages-only --share-store --share-builds --exclude editor";
+    let options = "--push main --share-store --share-builds --size-max 1";
     let [anna, ben] = office(&mut lab, MachineLab::machine, ["anna", "ben"], options);
     let slow = derivation("rc", &format!("{WAIT_SCRIPT}; /bin/cat /etc/who > $out"));
     anna.root_ok("touch /etc/hold");
@@ -98,8 +98,7 @@ fn with_packages_only_a_build_without_src_is_neither_awaited_nor_shared() {
     };
     let status = printed(anna.root("attic-node share status 2>&1"));
     assert!(!status.contains("shell"), "{status}");
-    let again = anna.root_ok("attic-node install --no-push; attic-node install --push main");
-    assert!(!again.stderr.contains("become readable"));
+    anna.root_ok("attic-node install --no-push; attic-node install --push main");
     assert!(!is_served(&dotfile) && !is_served(&shell));
     anna.user(&format!("attic-node doctor {dotfile}"))
         .succeeds()
@@ -115,8 +114,7 @@ fn with_packages_only_a_build_without_src_is_neither_awaited_nor_shared() {
         status["paths"] == listed.lines().count()
     });
 
-    anna.root_ok("attic-node install --push main --packages-only=false")
-        .prints("become readable");
+    anna.root_ok("attic-node install --push main --packages-only=false");
     await_path(&ben, &dotfile);
     assert!(!is_served(&shell));
 }
@@ -129,27 +127,41 @@ fn packages_only_is_one_setting_for_sharing_and_for_later_pushes() {
     let dotfile = derivation("dotfile", "echo secret > $out");
     let dotfile = printed(anna.user(&format!("nix-build -E '{dotfile}'")));
     let is_offered = || printed(anna.root("attic-node share on --dry-run")).contains(&dotfile);
-    anna.root_ok("attic-node share on --builds")
-        .prints("become readable");
-    assert!(is_offered());
-
-    anna.root_ok("attic-node install --packages-only");
-    anna.root_ok("attic-node uninstall; attic-node install");
+    anna.root_ok("attic-node share on --builds");
     assert!(!is_offered());
 
-    let netrc = "machine 127.0.0.2 login me password made-up";
-    anna.root_ok(&format!(
-        "echo {netrc} > /etc/nix/netrc; echo extra-substituters = http://127.0.0.2:1/ >> /etc/nix/nix.conf"
-    ));
-    let pushing = anna.root_ok("attic-node install --push main");
-    assert!(!pushing.stderr.contains("become readable"), "{pushing}");
-    pushing.prints("Nix has a login for the cache at 127.0.0.2");
-    anna.root_ok("grep -e --packages-only /etc/systemd/system/attic-node-push.service");
-
-    anna.root_ok("attic-node install --packages-only=false")
-        .prints("become readable");
+    anna.root_ok("attic-node install --packages-only=false");
+    anna.root_ok("attic-node uninstall; attic-node install --push main");
     assert!(is_offered());
+    let image = derivation("image", "echo > $out");
+    await_path(
+        &anna,
+        &printed(anna.user(&format!("nix-build -E '{image}'"))),
+    );
+
+    anna.root_ok("attic-node install --exclude dotfile");
+    assert!(!is_offered());
     anna.root_ok(
         "attic-node uninstall --purge --no-confirm; test ! -e /etc/attic-node/packages-only",
     );
+}
+
+#[test]
+fn status_says_that_builds_stay_until_somebody_has_chosen() {
+    let mut lab = MachineLab::new();
+    let anna = lab.machine();
+    anna.root_ok("attic-node install --push main");
+    let image = derivation("image", "echo > $out");
+    anna.user(&format!("nix-build -E '{image}'")).succeeds();
+    let status = || printed(anna.root("attic-node status"));
+    until("the build to stay", || {
+        status().contains("1 build in the last week")
+    });
+    assert!(!status().contains("--packages-only=false"));
+
+    // Up to 0.9.0, `install` recorded no choice unless it was given one.
+    anna.root_ok("rm /etc/attic-node/packages-only; attic-node install --push main");
+    assert!(status().contains("--packages-only=false"));
+    anna.root_ok("attic-node install --packages-only");
+    assert!(!status().contains("--packages-only=false"));
 }
