@@ -3,7 +3,7 @@
 use testnet::node::TestNode;
 
 use super::builder::{QueueingMachine, advised_push, linked, package};
-use crate::workstation::Workstation;
+use crate::workstation::{Workstation, derivation};
 
 /// A machine that has fetched a library and a small licence file from the cache `acme` of a customer's node.
 struct Contractor {
@@ -25,7 +25,7 @@ impl Contractor {
         let customer = TestNode::start();
         customer.run_ok(&["cache", "create", "acme", access]);
         let office = Workstation::new();
-        let library = office.build("acme-library", "/bin/head -c 300000 /dev/urandom > $out");
+        let library = office.build("acme-library", LIBRARY_SCRIPT);
         let added = office.run_ok("echo key > licence; nix-store --add licence");
         let licence = added.stdout.trim().to_owned();
         let data = customer.data_dir().display();
@@ -59,11 +59,13 @@ impl Contractor {
 
     /// Builds a package that copies from the library, and one that does not use it.
     fn build_two(&self) {
-        self.builder
-            .build(&linked("static", &stored(&self.library)));
+        let library = derivation("acme-library", LIBRARY_SCRIPT);
+        self.builder.build(&linked("static", &library));
         self.builder.build(&package("own", "echo > $out"));
     }
 }
+
+const LIBRARY_SCRIPT: &str = "/bin/head -c 300000 /dev/urandom > $out";
 
 fn stored(path: &str) -> String {
     format!("builtins.storePath {path}")
@@ -92,9 +94,7 @@ fn a_build_stays_held_back_when_nix_has_deleted_its_private_input() {
     builder.flush().exits_with(1);
     let library = &contractor.library;
     builder
-        .run(&format!(
-            "nix-store --delete {library} --option keep-derivations false --ignore-liveness"
-        ))
+        .run(&format!("nix-store --delete {library}"))
         .succeeds();
     builder.flush().exits_with(1).prints("private cache");
     assert_eq!(builder.names_in_main(), ["own"]);
