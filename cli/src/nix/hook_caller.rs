@@ -5,6 +5,7 @@
 //! attempt, so only a log that is younger than the Nix process has the right creation time.
 
 use std::fs;
+use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
 
 use attic_store::StorePath;
@@ -19,32 +20,21 @@ pub(crate) fn build_seconds(derivation: &StorePath, logs: &BuildLogs) -> Option<
 }
 
 /// The user for whom the Nix daemon has built. `None` without a daemon, or if the system does not tell.
-///
-/// **Source**: `daemonLoop` of Nix, which forks a worker for each client. The worker's only connected socket with a
-/// name is the one that it has accepted.
-#[cfg(target_os = "linux")]
 pub(crate) fn client_user() -> Option<u32> {
-    use std::os::unix::net::UnixStream;
-
-    use rustix::net::sockopt::socket_peercred;
-    use rustix::process::{Pid, PidfdFlags, PidfdGetfdFlags, pidfd_getfd, pidfd_open};
-
-    let (id, _) = nearest_nix()?;
-    let worker = pidfd_open(Pid::from_raw(id.cast_signed())?, PidfdFlags::empty()).ok()?;
-    let mut descriptors = fs::read_dir(format!("/proc/{id}/fd")).ok()?.flatten();
-    descriptors.find_map(|entry| {
-        let number = entry.file_name().to_str()?.parse().ok()?;
-        let copy = pidfd_getfd(&worker, number, PidfdGetfdFlags::empty());
-        let socket = UnixStream::from(copy.ok()?);
-        socket.local_addr().ok()?.as_pathname()?;
-        socket.peer_addr().ok()?;
-        Some(socket_peercred(&socket).ok()?.uid.as_raw())
-    })
+    let (worker, _) = nearest_nix()?;
+    let client = client_process(&fs::read_to_string(format!("/proc/{worker}/cmdline")).ok()?)?;
+    Some(fs::metadata(format!("/proc/{client}")).ok()?.uid())
 }
 
-#[cfg(not(target_os = "linux"))]
-pub(crate) fn client_user() -> Option<u32> {
-    None
+/// The id of the process that a worker of the daemon serves. Its socket would tell too, but containers forbid
+/// taking it with `pidfd_getfd`.
+///
+/// **Source**: `daemonLoop` of Nix, whose worker overwrites its first argument with the id. Lix puts it after
+/// `--for`, padded with spaces.
+fn client_process(command_line: &str) -> Option<u32> {
+    let mut arguments = command_line.split('\0').skip(1);
+    let id = arguments.find(|argument| *argument != "--for")?;
+    id.trim_end().parse().ok()
 }
 
 fn age_of_nix() -> Option<Duration> {
@@ -96,6 +86,19 @@ const CLOCK_TICKS: Duration = Duration::from_millis(50);
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_worker_of_the_daemon_names_a_client() {
+        for (arguments, client) in [
+            (["nix-daemon", "4711", ""], Some(4711)),
+            (["nix-daemon", "--for", "4711"], Some(4711)),
+            (["nix-daemon", "--for", "4711   "], Some(4711)),
+            (["nix-daemon", "--for", "unknown"], None),
+            (["nix-build", "--cores", "4"], None),
+        ] {
+            assert_eq!(client_process(&arguments.join("\0")), client);
+        }
+    }
 
     #[test]
     fn the_name_of_a_process_may_have_spaces_and_parentheses() {
