@@ -145,6 +145,15 @@ impl Context {
         Ok(self.layers()?.validate()?)
     }
 
+    /// The patterns of `nix-store.exclude`, which also hold for a client of a remote node that has no data directory.
+    pub(crate) fn excluded_names(&self) -> Result<Vec<String>> {
+        let mut layers = self.layers()?;
+        if !layers.has_data_dir() {
+            layers.replace_data_dir(&service::data_dir());
+        }
+        Ok(layers.validate()?.nix_store.exclude)
+    }
+
     /// Reads the configuration. With the service's file, the data directory is the service's, whatever `HOME` is.
     pub(crate) fn layers(&self) -> Result<ConfigLayers> {
         let mut layers = ConfigLayers::read(&self.sources)?;

@@ -127,7 +127,7 @@ fn send_args(context: &Context, queue: &PushQueue, given: &QueueRunArgs) -> Resu
     if is_of_service(queue) {
         args.filter = args.filter.or(&push_filter());
     }
-    args.filter.add_names(context.config()?.nix_store.exclude);
+    args.filter.add_names(context.excluded_names()?);
     Ok(args)
 }
 

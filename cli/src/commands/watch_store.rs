@@ -38,7 +38,7 @@ pub(super) async fn run(context: &Context, args: &WatchStoreArgs) -> Result<()> 
     let mut signals = StopSignals::new();
     let observer = new_observer(ui, args.json, false);
     let mut send = args.send.clone();
-    send.filter.add_names(context.config()?.nix_store.exclude);
+    send.filter.add_names(context.excluded_names()?);
     let trigger = PushTrigger::StoreWatcher;
     let mut pusher = BatchPusher::new(context, &args.cache, &send, trigger, observer)?;
     pusher.evaluator.packages_only = args.packages.packages_only.unwrap_or(true);

@@ -139,6 +139,26 @@ fn a_watcher_retries_a_refused_path_and_leaves_old_paths_alone() {
     assert!(!has(&node, &old), "it was there before");
 }
 
+/// As a system service without `User=`, on a machine without a node.
+#[test]
+fn workers_for_a_remote_node_need_no_home() {
+    let node = TestNode::start();
+    let proxy = FaultProxy::clean(node.address());
+    let user = QueueUser::new(node.cli_through(&proxy));
+    for (number, line) in [(0, "watch-store main"), (1, "queue run main")] {
+        let mut command = user.pusher(line);
+        for name in ["HOME", "XDG_DATA_HOME", "ATTIC_NODE_DATA_DIR"] {
+            command.env_remove(name);
+        }
+        let worker = program::start(&mut command);
+        worker.wait_for_stderr("👀");
+        let path = user.nix.build(number);
+        user.enqueue(slice::from_ref(&path));
+        until("the path to be pushed", || has(&node, &path));
+        worker.terminate().succeeds();
+    }
+}
+
 #[test]
 fn a_watcher_that_polls_pushes_new_paths_and_no_others() {
     let node = TestNode::start();
