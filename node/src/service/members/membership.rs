@@ -135,7 +135,7 @@ async fn is_relied_on(cluster: &Cluster) -> bool {
 
 fn would_lose_paths(count: u64, take_no_copies: &[String]) -> Failure {
     let mut message =
-        format!("the cluster would lose paths that no connected member has taken over ({count})");
+        format!("the cluster could lose paths that no connected member has taken over ({count})");
     if !take_no_copies.is_empty() {
         message += "; these members take no paths, because their `mesh.copies` is \"own\": ";
         message += &take_no_copies.join(", ");

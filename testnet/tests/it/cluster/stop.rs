@@ -90,7 +90,7 @@ fn a_node_with_the_last_copy_of_a_path_leaves_only_once_a_member_takes_it() {
     cluster[1]
         .run(&leave)
         .exits_with(1)
-        .prints("the cluster would lose paths")
+        .prints("the cluster could lose paths")
         .prints("--force");
 
     cluster[0].start_again();
@@ -109,7 +109,7 @@ fn an_administrator_that_is_refused_to_leave_keeps_its_rights() {
     cluster[1]
         .run(&["leave", "--no-confirm"])
         .exits_with(1)
-        .prints("the cluster would lose paths");
+        .prints("the cluster could lose paths");
     cluster[1].run_ok(&["invite"]);
     cluster[1]
         .run_ok(&["leave", "--no-confirm", "--force"])

@@ -170,7 +170,7 @@ fn assert_needs_force(machine: &DebianContainer, name: &str, command: &str) {
     machine
         .root(&format!("attic-node {command} --no-confirm"))
         .fails()
-        .prints("the cluster would lose paths");
+        .prints("the cluster could lose paths");
     assert_eq!(printed(machine.root(setup)), before);
 }
 
