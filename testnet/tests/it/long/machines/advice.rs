@@ -193,7 +193,7 @@ fn the_hint_for_a_private_path_in_the_queue_works() {
     let machine = lab.machine();
     let path = printed(machine.user("nix-store --add /usr/bin/true"));
     machine.root_ok(&format!(
-        "attic-node install --push main; attic-node cache create team --private
+        "attic-node install --push main --packages-only=false; attic-node cache create team --private
         attic-node push team {path}; attic-node rm team {path}; OUT_PATHS={path} attic-node hook"
     ));
     for command in ["attic-node queue list", "attic-node status"] {

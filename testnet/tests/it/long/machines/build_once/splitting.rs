@@ -159,7 +159,11 @@ fn a_build_behind_small_local_ones_is_claimed_when_it_begins(boot: BootFn) {
         " }",
         " preferLocalBuild = true; allowSubstitutes = false; }",
     );
-    let target = derivation("library-a", "/bin/sleep 1; /bin/cat /etc/who > $out");
+    let target = derivation("library-a", "/bin/sleep 1; /bin/cat /etc/who > $out").replacen(
+        "{ ",
+        "{ src = /etc/skel; ",
+        1,
+    );
     let other = slow_derivation("library-b");
     let system = format!("[ ({target}) ({other}) ] ++ builtins.genList (number: {file}) 200");
     anna.root_ok("touch /etc/busy /etc/hold");
