@@ -385,6 +385,8 @@ async fn explain_what_leaves(
     }
     if is_changed && status.offer.packages_only {
         ui.note(advice::WHAT_LEAVES);
+    } else if is_changed {
+        ui.note("This machine also publishes builds that are no packages, such as dotfiles, systems and images.");
     }
     let options = push_filter().to_words().join(" ");
     if !options.is_empty() {

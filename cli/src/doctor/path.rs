@@ -15,7 +15,7 @@ use attic_node_core::api::diagnosis::{MissReason, PathDiagnosis, PathOfferStatus
 use attic_node_core::api::inspect::Severity::{Error, Notice};
 use attic_node_core::api::inspect::{Problem, Severity};
 use attic_node_core::api::own_builds::OnlyHereReason;
-use attic_node_core::api::path_filter::{PathAvailability, UpstreamKeys};
+use attic_node_core::api::path_filter::{FilterMatch, PathAvailability, UpstreamKeys};
 use attic_node_core::api::sharing::ShareState;
 use attic_node_core::api::{CacheView, ErrorKind};
 use attic_node_core::auto_push::policy::attributes::NoPackageReason;
@@ -433,7 +433,6 @@ impl<'a> PathDiagnoser<'a> {
     /// The problem if the filter of `install --push` keeps a path of this machine out of the cache.
     async fn excluded_from_push(&self, path: &StorePath) -> Result<Option<Problem>> {
         let title = format!("This machine has {}, but does not push it", path.name());
-        let hint = "Push it with `attic-node push CACHE PATH`. For later builds, edit `nix-store.exclude`, or give `install --push` other options.";
         let filter = push_filter().to_filter();
         if filter.is_empty() || !is_here(path) {
             return Ok(None);
@@ -467,6 +466,15 @@ impl<'a> PathDiagnoser<'a> {
             return Ok(None);
         };
         let why = explain(&exclusion, |needed| needed.name().to_owned());
+        let cache = name.map_or_else(|| "CACHE".to_owned(), |name| name.to_string());
+        let for_later = match exclusion.cause {
+            FilterMatch::Name(_) => "edit `nix-store.exclude`",
+            FilterMatch::Size(_) => "give `install --push` a larger `--size-max`",
+        };
+        let hint = format!(
+            "Push it with `attic-node push {cache} {}`. For later builds, {for_later}.",
+            full_path(path)
+        );
         Ok(Some(Error.of(title, why, hint)))
     }
 

@@ -65,7 +65,7 @@ pub fn add_to_module(cache: &str, is_public: bool) -> String {
 
 /// The short version of the README's table.
 pub const WHAT_LEAVES: &str = "What a laptop builds from a `src` goes to the team, with all that it copies or refers \
-    to. Dotfiles, systems, images, working trees and build logs stay.";
+    to. Dotfiles, systems, images and working trees stay, and so do build logs unless you ask for them.";
 /// What the members of an office allow each other.
 pub const TRUST: &str = "Members learn which programs the others have, and anybody who can use Nix on one member \
     can run code on all the others.";

@@ -1,5 +1,5 @@
 //! Reads whether somebody has chosen that this machine publishes only packages, or all of its builds. `install` and the
-//! Nix modules record that in [`FILE`]. Without the file, as for a node that a user runs, the last process that pushed
+//! Nix modules record that in [`FILE`]. Without the file, as for a node that a user runs, the last `queue run` on
 //! the node's queue decides. Without any choice, only packages are published.
 
 use std::fs;
