@@ -32,9 +32,13 @@ pub(crate) fn client_user() -> Option<u32> {
 /// **Source**: `daemonLoop` of Nix, whose worker overwrites its first argument with the id. Lix puts it after
 /// `--for`, padded with spaces.
 fn client_process(command_line: &str) -> Option<u32> {
-    let mut arguments = command_line.split('\0').skip(1);
-    let id = arguments.find(|argument| *argument != "--for")?;
-    id.trim_end().parse().ok()
+    let words: Vec<&str> = command_line.split('\0').collect();
+    // The program is not the first word if a dynamic loader was started with it.
+    words.windows(2).find_map(|pair| {
+        let name = pair[0].rsplit('/').next()?;
+        let precedes_id = ["nix", "nix-daemon", "--for"].contains(&name);
+        pair[1].trim_end().parse().ok().filter(|_| precedes_id)
+    })
 }
 
 fn age_of_nix() -> Option<Duration> {
@@ -91,6 +95,7 @@ mod tests {
     fn only_a_worker_of_the_daemon_names_a_client() {
         for (arguments, client) in [
             (["nix-daemon", "4711", ""], Some(4711)),
+            (["ld.so", "/usr/bin/nix", "4711"], Some(4711)),
             (["nix-daemon", "--for", "4711"], Some(4711)),
             (["nix-daemon", "--for", "4711   "], Some(4711)),
             (["nix-daemon", "--for", "unknown"], None),
