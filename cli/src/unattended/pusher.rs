@@ -469,8 +469,9 @@ impl<'a> BatchPusher<'a> {
         held_back
     }
 
-    /// Whether this pusher would keep the private paths in `batch` secret. The cache must be public, and the policy
-    /// must upload none of them, except those that the cluster has already.
+    /// Whether this pusher would keep the private paths in `batch` secret. The node must look for private paths,
+    /// which it does not if it sees no private cache. And the policy must upload none of them, except those that the
+    /// cluster has already.
     async fn would_keep_private(&self, batch: &QueueBatch) -> Result<bool> {
         let mut private = batch.clone();
         private.retain(|_, entry| entry.is_private());
@@ -485,7 +486,7 @@ impl<'a> BatchPusher<'a> {
                 && evaluation.is_uploaded(index)
                 && !evaluation.reply.in_cluster.contains(input.path.hash())
         };
-        Ok(!evaluation.reply.is_private && !(0..evaluation.planned.len()).any(discloses))
+        Ok(evaluation.reply.check_private && !(0..evaluation.planned.len()).any(discloses))
     }
 
     fn warn_once(&mut self, error: &CliError) {
