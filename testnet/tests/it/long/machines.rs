@@ -141,3 +141,5 @@ fn replace_key(machine: &DebianContainer) -> [String; 2] {
 }
 
 const PROVEN: &str = "✅ Nix substitutes from \"main\": it fetched";
+/// What `sudo` sets when the machines' user runs it.
+const BY_SUDO: &str = "SUDO_USER=alice SUDO_UID=$(id -u alice)";

@@ -16,7 +16,7 @@ use testnet::node::TestNode;
 use testnet::program::{self, ProgramOutcome, until};
 use testnet::sys::{temp_dir, unix_time};
 
-use super::{MachineLab, build, derivation, fetch, printed};
+use super::{BY_SUDO, MachineLab, build, derivation, fetch, printed};
 use crate::docs::{command, repository};
 use crate::workstation::Workstation;
 
@@ -29,7 +29,8 @@ pub(super) fn run_action(
     variables: &[(&str, &str)],
 ) -> ProgramOutcome {
     let [program, state] = ["program", "state"].map(|name| lab.files.path().join(name));
-    let inside = runner.command(user, r#"set -a; . /mnt/variables; attic-node "$@""#);
+    let line = format!(r#"set -a; {BY_SUDO}; . /mnt/variables; attic-node "$@""#);
+    let inside = runner.command(user, &line);
     let words: String = inside
         .get_args()
         .map(|word| format!("'{}' ", word.display()))

@@ -8,7 +8,7 @@ use testnet::program::{self, ProgramOutcome, until};
 use testnet::tools;
 
 use super::ci::run_action;
-use super::{MachineLab, PROVEN, build, derivation, printed, wait_for_output};
+use super::{BY_SUDO, MachineLab, PROVEN, build, derivation, package, printed, wait_for_output};
 use crate::docs::example;
 
 /// A node of the office, and a machine for jobs.
@@ -41,10 +41,10 @@ impl CiRunnerFixture {
 
     fn variables(&self, has_ticket: bool) -> String {
         if has_ticket {
-            format!("export ATTIC_NODE_TICKET={}", self.ticket)
+            format!("export {BY_SUDO} ATTIC_NODE_TICKET={}", self.ticket)
         } else {
             format!(
-                "export ATTIC_NODE_ENDPOINT={} ATTIC_NODE_TOKEN={}",
+                "export {BY_SUDO} ATTIC_NODE_ENDPOINT={} ATTIC_NODE_TOKEN={}",
                 self.endpoint, self.token
             )
         }
@@ -293,10 +293,11 @@ fn at_night_a_job_pushes_its_own_builds_and_no_private_path() {
             .run(&["invite", "--read", "main", "--write", "main", "--open"]),
     );
     let step = |script: &str| {
-        site.runner
-            .root(&format!("export ATTIC_NODE_TICKET={ticket}; {script}"))
+        site.runner.root(&format!(
+            "export {BY_SUDO} ATTIC_NODE_TICKET={ticket}; {script}"
+        ))
     };
-    let library = derivation("library", "echo > $out");
+    let library = package("library", "echo > $out");
     let build_referrer = |name: &str| {
         let referrer = derivation(name, &format!("echo ${{{library}}} > $out"));
         printed(
@@ -406,7 +407,8 @@ fn a_job_pushes_only_the_packages_among_the_builds_of_other_users() {
             &format!("NIX_REMOTE=daemon nix-build --no-out-link -E '{dotfile}'"),
         ))
     };
-    site.step(1, "attic-node ci start main").succeeds();
+    site.step(1, "unset SUDO_USER SUDO_UID; attic-node ci start main")
+        .succeeds();
     let paths = [
         build_dotfile("root", "of-root"),
         build_dotfile("alice", "of-alice"),
@@ -419,10 +421,9 @@ fn a_job_pushes_only_the_packages_among_the_builds_of_other_users() {
         [true, false, true]
     );
 
-    let by_sudo = "SUDO_USER=alice SUDO_UID=$(id -u alice) attic-node ci";
-    site.step(2, &format!("{by_sudo} start main")).succeeds();
+    site.step(2, "attic-node ci start main").succeeds();
     let own = build_dotfile("alice", "of-the-job");
-    site.step(2, &format!("{by_sudo} finish")).succeeds();
+    site.step(2, "attic-node ci finish").succeeds();
     assert!(site.has(&own));
 }
 

@@ -6,7 +6,7 @@ use testnet::machine::DebianContainer;
 use testnet::program::{ProgramOutcome, soon, until};
 
 use super::build_once::await_members;
-use super::{MachineLab, await_path, build, printed, trusts};
+use super::{MachineLab, await_path, derivation, printed, trusts};
 use crate::docs::{command, example, recipe};
 
 const PAGE: &str = "operations/recovery.md";
@@ -311,7 +311,9 @@ fn damage_a_secret_a_leaked_token_and_a_stolen_laptop_are_undone_with_garage() {
     );
 
     let token = printed(server.root("attic-node token create --sub ci --validity 1d --push main"));
-    let leaked = build(&server, "leaked");
+    // The service would push a package too, and `--by` spares what others have pushed as well.
+    let leaked = derivation("leaked", "echo > $out");
+    let leaked = printed(server.user(&format!("nix-build --no-substitute -E '{leaked}'")));
     let push = format!("ATTIC_NODE_TOKEN={token} attic-node push main {leaked}");
     server.user(&push).succeeds();
     server.root_ok(&(command("guides/access.md", "Revoke a token", "--sub") + " --no-confirm"));

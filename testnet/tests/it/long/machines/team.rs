@@ -22,7 +22,7 @@ fn builds_are_shared(first: &DebianContainer, second: &DebianContainer) {
     second
         .user(&format!("nix-store --realise {built}"))
         .succeeds();
-    let with_source = derivation("incomplete", "echo ${./notes} > $out");
+    let with_source = package("incomplete", "echo ${./notes} > $out");
     first
         .user(&format!("echo text > notes; nix-build -E '{with_source}'"))
         .succeeds();

@@ -33,10 +33,7 @@ fn root_and_a_trusted_user_can_each_give_the_daemon_a_token() {
         alice("attic-node use team; attic-node doctor team").succeeds(),
         PROVEN,
     );
-    assert_eq!(
-        printed(alice("attic-node unuse team; ls .config/nix")),
-        "attic-node-private-keys"
-    );
+    assert_eq!(printed(alice("attic-node unuse team; ls .config/nix")), "");
 
     machine.root_ok("attic-node use team --system");
     wait_for_output(alice("attic-node doctor team").succeeds(), PROVEN);

@@ -10,7 +10,7 @@ use testnet::program::{self, until};
 
 use super::build_once::await_members;
 use super::nixos_cache::FakeNixosCache;
-use super::{MachineLab, await_path, printed, wait_for_output};
+use super::{BY_SUDO, MachineLab, await_path, printed, wait_for_output};
 use crate::docs::{recipe, repository};
 
 #[test]
@@ -76,7 +76,13 @@ fn a_shell(team: &TeamMachines, record: &mut WorkweekLog) {
     record.expect(team, "a shell that reads .env", &[]);
 }
 
+/// With `.env` in it, the project's folder is a working tree.
 fn edits(team: &TeamMachines, record: &mut WorkweekLog) {
+    record.run(&team.anna, "nix-build app -A app");
+    record.expect(team, "a build from a working tree", &[]);
+    for laptop in [&team.anna, &team.ben] {
+        record.run(laptop, "rm app/.env");
+    }
     for word in ["second", "third"] {
         let script = format!(
             "echo the {word} version > app/main.txt; \
@@ -121,7 +127,8 @@ fn a_public_job(team: &TeamMachines, record: &mut WorkweekLog) {
         team.server
             .root("attic-node invite --read '*' --write main --open"),
     );
-    let ci = |subcommand| format!("ATTIC_NODE_TICKET={ticket} attic-node ci {subcommand}");
+    let ci =
+        |subcommand| format!("{BY_SUDO} ATTIC_NODE_TICKET={ticket} attic-node ci {subcommand}");
     team.runner.root_ok(&ci("start main"));
     let script = "echo the release > app/main.txt; nix-build app -A host -A tests";
     record.run(&team.runner, script);

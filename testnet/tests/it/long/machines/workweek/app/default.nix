@@ -66,7 +66,6 @@ rec {
 
   ramdisk = mkRamdisk "ramdisk" [ (writeText "host-key" "secret") ];
 
-  # The working tree has the ignored `.env`.
   image = mkImage "image" (buildEnv "image-contents" [
     host
     ramdisk
