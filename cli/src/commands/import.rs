@@ -102,7 +102,7 @@ async fn import_nix_cache(context: &Context, args: ImportNixCacheArgs) -> Result
     import.report.finish()
 }
 
-/// What this user's Nix would take from the server at `url`. A machine without Nix trusts no key.
+/// The trust that this user's Nix has in the server at `url`. A machine without Nix trusts no key.
 fn trust_of_nix(url: &str) -> Result<ImportTrust> {
     let settings = match NixSettings::of_user() {
         Ok(settings) => settings,

@@ -39,7 +39,6 @@ use crate::nix::NixError;
 use crate::nix::program::NixRunError;
 use crate::nix::settings::NixSettings;
 use crate::nix_conf::Substituter;
-use crate::path_filter::FilterArgs;
 use crate::queue::PushQueue;
 use crate::sending::check_cache;
 use crate::shell::quote_path;
@@ -271,12 +270,9 @@ fn set_pushing(desired: &mut MachineSetup, args: &InstallArgs, has_other_hook: b
 
 /// Excluded names go into the configuration instead, where they also hold for a shared store and outlast `--no-push`.
 fn set_push_options(desired: &mut MachineSetup, args: &InstallArgs) {
-    let earlier = &desired.push_filter;
-    desired.push_filter = FilterArgs {
-        exclude: earlier.exclude.clone(),
-        size_max: args.filter.size_max.or(earlier.size_max),
-        logs: args.filter.logs.or(earlier.logs).filter(|is_on| *is_on),
-    };
+    let filter = &mut desired.push_filter;
+    filter.size_max = args.filter.size_max.or(filter.size_max);
+    filter.logs = args.filter.logs.or(filter.logs).filter(|is_on| *is_on);
 }
 
 /// A machine that begins to push gets the default as its choice. One that has pushed all its builds without a choice

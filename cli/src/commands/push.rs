@@ -148,18 +148,16 @@ impl PushInvocation<'_> {
         let ui = &self.context.ui;
         let planned = plan.as_ref().map_or(&[][..], PlannedPush::paths);
         let excluded = plan.as_ref().map_or(&[][..], |plan| &plan.excluded[..]);
-        let held_back = plan
-            .as_ref()
-            .map_or(Vec::new(), |plan| plan.held_back.clone());
-        report::print_dry_run(ui, self.args, planned, excluded, &held_back, &self.unusable)?;
-        unnamed::hint(ui, self.args, &self.store.store_dir, &held_back);
+        let held_back = plan.as_ref().map_or(&[][..], |plan| &plan.held_back[..]);
+        let bad = (self.unusable.reasons.len() + held_back.len()) as u64 + tally.too_large;
+        report::print_dry_run(ui, self.args, planned, excluded, held_back, &self.unusable)?;
+        unnamed::hint(ui, self.args, &self.store.store_dir, held_back);
         if let Some(left_out) = upstream_skip_hint(planned) {
             ui.hint(left_out);
         }
         if let Some(plan) = plan {
             plan.abandon().await?;
         }
-        let bad = (self.unusable.reasons.len() + held_back.len()) as u64 + tally.too_large;
         if bad > 0 {
             let paths = count(bad, "path");
             return Err(CliError::Incomplete(format!("{paths} cannot be pushed")));

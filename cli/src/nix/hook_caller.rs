@@ -34,11 +34,14 @@ pub(crate) fn client_user() -> Option<u32> {
 fn client_process(command_line: &str) -> Option<u32> {
     let words: Vec<&str> = command_line.split('\0').collect();
     // The program is not the first word if a dynamic loader was started with it.
-    words.windows(2).find_map(|pair| {
-        let name = pair[0].rsplit('/').next()?;
-        let precedes_id = ["nix", "nix-daemon", "--for"].contains(&name);
-        pair[1].trim_end().parse().ok().filter(|_| precedes_id)
-    })
+    for pair in words.windows(2) {
+        if let Some("nix" | "nix-daemon" | "--for") = pair[0].rsplit('/').next()
+            && let Ok(id) = pair[1].trim_end().parse()
+        {
+            return Some(id);
+        }
+    }
+    None
 }
 
 fn age_of_nix() -> Option<Duration> {

@@ -61,11 +61,8 @@ impl Backlog {
         };
         let mut paths: Vec<_> = self.entries.iter().filter_map(due).collect();
         paths.sort();
-        if paths
-            .first()
-            .is_some_and(|(is_of_other_user, ..)| !is_of_other_user)
-        {
-            paths.retain(|(is_of_other_user, ..)| !is_of_other_user);
+        if let Some(&(as_first, ..)) = paths.first() {
+            paths.retain(|(is_of_other_user, ..)| *is_of_other_user == as_first);
         }
         paths.truncate(len_max);
         let take = |(_, _, path)| self.entries.remove_entry(&path);

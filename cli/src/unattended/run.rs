@@ -277,8 +277,8 @@ impl PerRunQueues {
 
     /// Pushes what is still queued, within `limits`, and returns the number of the run's own paths: those queued since
     /// the Unix time `started`, except other users' builds and those that a nested `exec` has reserved.
-    /// Fails unless all own paths are in
-    /// the cache or excluded, and prints the others. Inherited paths never fail the run.
+    /// Fails unless all own paths are in the cache or excluded, and prints the others. Inherited paths never fail the
+    /// run.
     pub(crate) async fn push_remaining(
         &self,
         ui: &Ui,
