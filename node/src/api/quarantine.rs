@@ -11,7 +11,7 @@ use crate::api::push::PushPlanReply;
 pub struct Quarantine {
     /// When the path was quarantined, in seconds since 1970. A build made after that time may be pushed again.
     pub(crate) at: Option<u64>,
-    /// What it says of the NAR that this machine has. `None` if it names no NAR.
+    /// The status of the NAR that this machine has. `None` if the quarantine names no NAR.
     pub(crate) contents: Option<QuarantinedContents>,
 }
 

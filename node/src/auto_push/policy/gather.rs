@@ -145,7 +145,10 @@ impl AttributeGatherer {
         // A private cache may get private paths, but `watch-store` also sends public ones that are no packages.
         let is_needed = self.push.is_public
             || (self.push.command == PushTrigger::StoreWatcher && self.push.packages_only);
-        let Some(check) = self.fetched_check.clone().filter(|_| is_needed) else {
+        if !is_needed {
+            return;
+        }
+        let Some(check) = self.fetched_check.clone() else {
             return;
         };
         let store_dir = store.store_dir();

@@ -344,7 +344,7 @@ impl DecisionGraph<'_> {
             references.filter(|next| paths[**next].stays_with_shell())
         });
         let omission = |(index, path): (usize, &PathAttributes)| match path.kind {
-            // What anybody can fetch is no secret. A path whose cache does not answer waits, and is not dropped.
+            // A public path is no secret. A path whose cache does not answer waits, and is not dropped.
             _ if command == PushTrigger::StoreWatcher
                 && path.is_queued
                 && path.is_fetched

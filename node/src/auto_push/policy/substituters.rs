@@ -238,7 +238,7 @@ const PATHS_AT_ONCE: usize = 16;
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a refusal or a silence is remembered.
 const RETRY_AFTER: Duration = Duration::from_secs(30);
-/// What anybody could fetch is no secret afterwards, so this only limits the memory.
+/// A path that was once public is no secret afterwards, so this only limits the memory.
 const SERVED_TTL: Duration = Duration::from_secs(7 * 86_400);
 const ANSWERS_MAX: usize = 1 << 16;
 

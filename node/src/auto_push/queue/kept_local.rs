@@ -2,7 +2,8 @@
 //! This records such builds for a week in the push queue's directory, for `status` and `queue list`.
 //!
 //! **Shape** of `stayed/`: a file for each day, named by the days since 1970, with one build on each line, and perhaps
-//! a space and a reason. Up to 0.8.0, a line had only the hash. A later package may refer to a listed build, which is then pushed after all.
+//! a space and a reason. Up to 0.8.0, a line had only the hash. A later package may refer to a listed build, which is
+//! then pushed after all.
 
 use std::collections::BTreeMap;
 use std::fs;

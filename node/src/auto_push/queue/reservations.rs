@@ -1,5 +1,6 @@
 //! Lets `attic-node exec`, which runs a command and pushes what it builds, reserve those builds, so that the machine's
-//! other automatic pushers and its shared Nix store skip them. Otherwise a build meant for a private cache could be pushed to a public one.
+//! other automatic pushers and its shared Nix store skip them. Otherwise a build meant for a private cache could be
+//! pushed to a public one.
 //!
 //! A reservation is an empty file, named after a path or a derivation. While a CI job runs, it has a directory in which
 //! any user can create them. In the system service's push queue, the node and Nix's post-build-hook create them.
