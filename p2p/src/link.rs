@@ -34,7 +34,7 @@ pub enum Reachability {
     Reachable,
     /// It has been out of reach for less than [`OUTAGE_MAX`], and may well return.
     Awaited,
-    /// It has been out of reach for longer.
+    /// It has been out of reach for longer, or its last return has brought no data.
     GivenUp,
 }
 
@@ -204,6 +204,8 @@ impl PeerLink {
         let is_connected = self.peer().is_connected();
         if is_connected && outage < OUTAGE_MAX && !self.is_silent(UNREACHABLE_AFTER) {
             Reachability::Reachable
+        } else if self.has_failed_to_deliver() {
+            Reachability::GivenUp
         } else {
             Reachability::after(outage)
         }
@@ -213,6 +215,28 @@ impl PeerLink {
     pub fn has_just_connected(&self) -> bool {
         let connected_at = self.peer().connected_at;
         connected_at.is_some_and(|at| self.links.now() < at + UNREACHABLE_AFTER)
+    }
+
+    /// Records that a client has `waited` for a NAR in vain. If the peer was heard meanwhile, its next return promises
+    /// nothing either. It then still gets requests, but is not awaited until it delivers again.
+    pub fn record_undelivered(&self, waited: Duration) {
+        self.peer().record_undelivered(self.links.now(), waited);
+    }
+
+    /// Whether the peer has delivered nothing since [`Self::record_undelivered`] took effect.
+    pub fn has_failed_to_deliver(&self) -> bool {
+        self.peer().has_failed_to_deliver()
+    }
+
+    /// Records a reply that tells a request to wait for its turn.
+    pub fn record_busy(&self) {
+        self.peer().busy_at = Some(self.links.now());
+    }
+
+    /// Whether the peer has worked on other transfers after `since`, so that a request may only be waiting its turn.
+    pub fn has_worked_since(&self, since: Instant) -> bool {
+        let busy_at = self.peer().busy_at;
+        busy_at > Some(since - self.links.epoch) || self.has_delivered_since(since)
     }
 
     /// Whether the caller should find out now if the peer is there. This is true once per [`PROBE_INTERVAL`].
@@ -243,7 +267,9 @@ impl PeerLink {
 
     /// Measures the rate by a part of a NAR that has just arrived.
     pub fn measure(&self, sample: TransferSample) {
-        self.peer().speed.record(sample, std::time::Instant::now());
+        let mut peer = self.peer();
+        peer.undelivered_at = None;
+        peer.speed.record(sample, std::time::Instant::now());
     }
 
     /// The measured speed. Samples from before `connected_at` are dropped, and `round_trip`, the lowest one, is noted.
@@ -296,7 +322,8 @@ impl PeerLink {
         progress
     }
 
-    pub(crate) fn record_reply_bytes(&self, bytes: usize) {
+    /// Records bytes of a reply to any request.
+    pub fn record_reply_bytes(&self, bytes: usize) {
         self.peer()
             .record_reply_bytes(self.links.now(), bytes as u64);
     }
@@ -402,6 +429,7 @@ mod tests {
     use tokio::time::sleep;
 
     use super::*;
+    use crate::progress::QUOTA_BYTES;
 
     async fn run_for(links: &LinkTable, time: Duration) {
         for _ in 0..time.as_secs() {
@@ -424,6 +452,41 @@ mod tests {
         request.mark_arrived();
         link.record_raw_bytes(10);
         assert_eq!(link.reachability(), Reachability::Reachable);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_peer_that_returns_without_data_is_used_but_not_awaited_until_it_delivers() {
+        let links = LinkTable::default();
+        let link = links.link_to(NodeId::from_bytes([1; 32]));
+        run_for(&links, OUTAGE_MAX / 2).await;
+        link.record_connected();
+        link.record_lost();
+        run_for(&links, OUTAGE_MAX / 2).await;
+        link.record_undelivered(OUTAGE_MAX);
+        assert_eq!(link.reachability(), Reachability::GivenUp);
+        link.record_connected();
+        assert_eq!(link.reachability(), Reachability::Reachable);
+        link.record_lost();
+        assert_eq!(link.reachability(), Reachability::GivenUp);
+
+        run_for(&links, PROBE_INTERVAL).await;
+        link.record_connected();
+        link.record_reply_bytes(QUOTA_BYTES as usize);
+        link.record_lost();
+        assert_eq!(link.reachability(), Reachability::Awaited);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_peer_that_was_merely_off_is_awaited_again_after_its_return() {
+        let links = LinkTable::default();
+        let link = links.link_to(NodeId::from_bytes([1; 32]));
+        link.record_connected();
+        link.record_lost();
+        run_for(&links, OUTAGE_MAX).await;
+        link.record_undelivered(OUTAGE_MAX);
+        link.record_connected();
+        link.record_lost();
+        assert_eq!(link.reachability(), Reachability::Awaited);
     }
 
     #[tokio::test(start_paused = true)]

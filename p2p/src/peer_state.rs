@@ -18,6 +18,12 @@ pub(crate) struct PeerHealth {
     /// Since when a reply is owed. A request that times out leaves this set until the peer next replies.
     pub(crate) awaiting_since: Option<Duration>,
     pub(crate) connected_at: Option<Duration>,
+    /// When the peer last connected or sent anything.
+    last_heard_at: Option<Duration>,
+    /// When the peer last replied that a request must wait for its turn.
+    pub(crate) busy_at: Option<Duration>,
+    /// When a client last gave the peer up although it was heard. Any part of a NAR resets this.
+    pub(crate) undelivered_at: Option<Duration>,
     probed_at: Option<Duration>,
     /// The number of consecutive queries for paths with a late reply or none, and the time of the last.
     late_lookups: Option<(u8, Duration)>,
@@ -40,6 +46,7 @@ impl PeerHealth {
     pub(crate) fn record_connected(&mut self, now: Duration) {
         self.connection = ConnectionState::Open { heard_at: now };
         self.connected_at = Some(now);
+        self.last_heard_at = Some(now);
         self.restart_wait(now);
     }
 
@@ -63,6 +70,7 @@ impl PeerHealth {
 
     pub(crate) fn record_raw_bytes(&mut self, now: Duration, bytes: u64) {
         self.progress.record_raw_bytes(now, bytes);
+        self.last_heard_at = Some(now);
         if let ConnectionState::Open { heard_at } = &mut self.connection {
             *heard_at = now;
         }
@@ -77,6 +85,7 @@ impl PeerHealth {
 
     pub(crate) fn record_reply_bytes(&mut self, now: Duration, bytes: u64) {
         self.progress.record_reply_bytes(now, bytes);
+        self.last_heard_at = Some(now);
         if self.open_requests == 0 {
             self.awaiting_since = None;
         }
@@ -111,6 +120,18 @@ impl PeerHealth {
             }
             ConnectionState::Lost { unanswered_since } => Some(unanswered_since),
         }
+    }
+
+    /// A peer that was not heard during the wait has an ordinary outage, which ends when it returns.
+    pub(crate) fn record_undelivered(&mut self, now: Duration, waited: Duration) {
+        if self.last_heard_at > Some(now.saturating_sub(waited)) {
+            self.undelivered_at = Some(now);
+        }
+    }
+
+    pub(crate) fn has_failed_to_deliver(&self) -> bool {
+        self.undelivered_at
+            .is_some_and(|at| !self.progress.has_delivered_since(at))
     }
 
     /// Takes a pause of this process out of the peer's outage, since the peer could not be heard meanwhile.

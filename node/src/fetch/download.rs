@@ -18,11 +18,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use attic_p2p::fetch::NO_SOURCE_AFTER;
+use attic_p2p::link::{OUTAGE_MAX, PeerLink, Reachability};
 use attic_store::{Store, StorePathHash};
 use futures::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, Semaphore};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -45,6 +47,7 @@ pub(crate) mod block;
 pub(crate) mod chunk_map;
 pub(crate) mod error;
 pub(crate) mod handle;
+pub(crate) mod progress;
 pub(crate) mod publish;
 pub(crate) mod reader;
 pub(crate) mod remote;
@@ -328,7 +331,7 @@ impl DownloadTask {
         let Self(downloads, download) = &self;
         let outcome = tokio::select! {
             outcome = transfer_and_verify(download, &source) => outcome,
-            () = self.probe_while_idle(&*source) => Err(DownloadError::Cancelled),
+            error = self.watch_progress(&*source) => Err(error),
             () = self.until_abandoned() => Err(DownloadError::Cancelled),
             () = downloads.stop.cancelled() => Err(DownloadError::Cancelled),
         };
@@ -360,20 +363,44 @@ impl DownloadTask {
         }
     }
 
-    /// Probes the source whenever nothing arrives. Returns only if that lasts while the node stops.
-    async fn probe_while_idle(&self, source: &dyn RemoteNar) {
+    /// Keeps the download's clock, and probes the source whenever nothing arrives. Returns if a client has waited too
+    /// long, or if nothing arrives while the node stops. Rounds are counted, so that a pause of this process is not.
+    async fn watch_progress(&self, source: &dyn RemoteNar) -> DownloadError {
         let Self(downloads, download) = self;
         let mut idle_time = Duration::ZERO;
+        let mut waited = Duration::ZERO;
         while !downloads.is_closing() || idle_time < IDLE_AT_SHUTDOWN_MAX {
+            let since = Instant::now();
             let received = download.wire_bytes.load(Ordering::Relaxed);
             sleep(PROBE_AFTER).await;
-            if download.wire_bytes.load(Ordering::Relaxed) == received {
-                idle_time += PROBE_AFTER;
-                source.probe();
-            } else {
+            if download.wire_bytes.load(Ordering::Relaxed) != received {
+                download.progress.record();
                 idle_time = Duration::ZERO;
+                waited = Duration::ZERO;
+                continue;
+            }
+            idle_time += PROBE_AFTER;
+            source.probe();
+            let senders = source.links();
+            let is_queued = download.state.borrow().is_queued;
+            if is_queued || senders.iter().any(|link| link.has_worked_since(since)) {
+                download.progress.record();
+            }
+            let is_awaited = download.state.borrow().keeps_client_waiting();
+            if !is_awaited || download.progress.last() > Some(since) {
+                waited = Duration::ZERO;
+                continue;
+            }
+            waited += PROBE_AFTER;
+            if wait_max(&senders).is_some_and(|max| waited >= max) {
+                for link in senders {
+                    link.record_undelivered(waited);
+                }
+                let seconds = waited.as_secs();
+                return DownloadError::unavailable(format!("nothing has arrived for {seconds} s"));
             }
         }
+        DownloadError::Cancelled
     }
 
     /// Waits until a caller requests storing, which sets `is_urgent` and needs `keep_as`. Returns false if none does.
@@ -440,6 +467,21 @@ impl Drop for DownloadTask {
     }
 }
 
+/// Returns how long a client waits for the next bytes from these senders, or `None` for no limit.
+fn wait_max(senders: &[PeerLink]) -> Option<Duration> {
+    let is_awaited = |link: &PeerLink| {
+        !link.has_failed_to_deliver() && link.reachability() != Reachability::GivenUp
+    };
+    if senders.is_empty() {
+        None
+    } else if senders.iter().any(PeerLink::has_failed_to_deliver) && !senders.iter().any(is_awaited)
+    {
+        Some(NO_SOURCE_AFTER)
+    } else {
+        Some(CLIENT_WAIT_MAX)
+    }
+}
+
 /// With more downloads than this in the spool, further NARs are passed through.
 const SPOOLED_MAX: usize = 8192;
 const PUBLISHING_MAX: usize = 32;
@@ -448,4 +490,6 @@ const PASS_THROUGH_MEMORY_MAX: usize = 128 << 20;
 const FLUSH_MAX: Duration = Duration::from_secs(4);
 /// How long a lookup waits for a NAR to be stored. Nix waits five minutes, but would remember a miss for an hour.
 const STORE_FOR_CLIENT_MAX: Duration = Duration::from_secs(60);
+/// This elapses just before a transfer's own timeout, which would not record who has failed to deliver.
+pub(crate) const CLIENT_WAIT_MAX: Duration = OUTAGE_MAX.saturating_sub(Duration::from_secs(1));
 const IDLE_AT_SHUTDOWN_MAX: Duration = Duration::from_secs(2);

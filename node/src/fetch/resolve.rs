@@ -285,7 +285,7 @@ impl PathResolver {
                 stored = self.store_path(path) => if stored.is_some() {
                     return stored;
                 },
-                () = until_out_of_reach(&*nar) => {}
+                () = until_out_of_reach(&*nar, || false) => {}
             }
         }
         None

@@ -27,6 +27,7 @@ use crate::api::diagnosis::MissReason;
 use crate::api::failure::Failure;
 use crate::caches::Cache;
 use crate::caches::nar_file::{NarFileName, NarSuffix};
+use crate::fetch::download::progress::ProgressClock;
 use crate::fetch::download::spec::{DownloadSpec, NarEncoding};
 use crate::fetch::resolve::nar::{NarSearch, ResolvedNar};
 use crate::fetch::resolve::{EarlyDownload, Miss, NarQuery};
@@ -272,13 +273,9 @@ impl NarRequest<'_> {
         let resolver = &self.server.services.resolver;
         // This machine's Nix store may be a source too, but not for the local Nix, which asks only to repair that copy.
         let location = client_location(self.head);
-        let mut search = NarSearch::new(resolver, &query, location, select);
-        // Nix sends `HEAD` only to see whether it must upload a NAR, and a push does not wait.
-        let resolved = if self.head.method == Method::HEAD {
-            search.search_once().await
-        } else {
-            search.hold(prefetch).await
-        };
+        let clock = ProgressClock::started();
+        let search = NarSearch::new(resolver, &query, location, &clock, select);
+        let resolved = search.hold(prefetch).await;
         match resolved.map_err(Miss::reason)? {
             ResolvedNar::Remote((response, ..), None) => Ok(response),
             ResolvedNar::Remote((response, len, fetch), Some(reader)) => Ok(response

@@ -75,8 +75,7 @@ pub(crate) async fn get(
                 Err(miss) => miss,
             };
             reason = miss.reason();
-            // Nix sends `HEAD` only to see whether it must upload a path, and a push does not wait.
-            if !matches!(miss, Miss::NotYet(_)) || head.method == Method::HEAD {
+            if !matches!(miss, Miss::NotYet(_)) {
                 return None;
             }
             // Nix would remember a 404, but after a broken connection it may reach this node's next process.

@@ -1,12 +1,28 @@
 //! Tests which misses make Nix wait. Uses full nodes on loopback.
 
-use attic_store::StorePathHash;
+use std::future::pending;
+use std::sync::Arc;
+use std::time::Duration;
+
+use attic_p2p::fetch::NO_SOURCE_AFTER;
+use attic_p2p::ids::NodeId;
+use attic_p2p::link::{LinkTable, PeerLink};
+use attic_p2p::progress::QUOTA_BYTES;
+use attic_store::{Store, StoreOptions, StorePathHash};
+use futures::future::BoxFuture;
 use serde_json::json;
+use tokio::time::{Instant, timeout};
 
 use crate::api::diagnosis::MissReason;
+use crate::fetch::download::active::Download;
+use crate::fetch::download::error::DownloadError;
+use crate::fetch::download::remote::{NarTransfer, RemoteNar};
+use crate::fetch::download::spec::{DownloadPurpose, DownloadSpec};
+use crate::fetch::download::{CLIENT_WAIT_MAX, Downloads};
 use crate::fetch::resolve::{ClientLocation, Miss};
+use crate::fetch::source::chunks::ChunkFetcher;
 use crate::tests::member::TestMember;
-use crate::tests::world::{noise, numbered_hash, until};
+use crate::tests::world::{import, noise, numbered_hash, until};
 
 /// Keeps a path on the member that has published it.
 const NO_COPIES: [(&str, &str); 2] = [("mesh.replicas", "1"), ("mesh.copies", "own")];
@@ -87,4 +103,77 @@ async fn a_lookup_is_repeated_while_the_cluster_starts() {
     member.services.resolver.cluster.set_starting();
     let starting = Miss::NotYet(MissReason::Starting);
     assert_eq!(miss(&member, numbered_hash(1)).await, Some(starting));
+}
+
+/// A NAR of which no byte arrives. Its holder reacts to each probe with `on_probe`.
+#[derive(Clone)]
+struct WithheldNar {
+    spec: DownloadSpec,
+    holder: PeerLink,
+    on_probe: fn(&PeerLink),
+}
+
+impl RemoteNar for WithheldNar {
+    fn spec(&self) -> DownloadSpec {
+        self.spec
+    }
+
+    fn new_transfer(self: Arc<Self>) -> Box<dyn NarTransfer> {
+        Box::new(Self::clone(&self))
+    }
+
+    fn links(&self) -> Vec<PeerLink> {
+        vec![self.holder.clone()]
+    }
+
+    fn probe(&self) {
+        (self.on_probe)(&self.holder);
+    }
+}
+
+impl NarTransfer for WithheldNar {
+    fn run<'a>(&'a mut self, _: &'a Arc<Download>) -> BoxFuture<'a, Result<(), DownloadError>> {
+        Box::pin(pending())
+    }
+}
+
+/// Returns the seconds after which a client's download from `holder` fails, or `None` if it lasts three minutes.
+async fn seconds_until_failure(holder: &PeerLink, on_probe: fn(&PeerLink)) -> Option<u64> {
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::open(dir.path(), StoreOptions::default()).unwrap();
+    let announced = import(&store, &store.lease(), b"tool");
+    let nar = Arc::new(WithheldNar {
+        spec: ChunkFetcher::spec(&announced, (0, numbered_hash(0))),
+        holder: holder.clone(),
+        on_probe,
+    });
+    let downloads = Downloads::new(store, dir.path().to_owned());
+    let began_at = Instant::now();
+    let handle = downloads
+        .start_spooled(nar, DownloadPurpose::Client)
+        .unwrap();
+    let outcome = timeout(Duration::from_secs(180), handle.until_verified()).await;
+    let seconds = began_at.elapsed().as_secs();
+    downloads.shutdown().await;
+    outcome.is_ok().then_some(seconds)
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_holder_that_responds_without_delivering_costs_one_full_wait() {
+    let holder = LinkTable::default().link_to(NodeId::from_bytes([1; 32]));
+    for expected in [CLIENT_WAIT_MAX, NO_SOURCE_AFTER] {
+        let seconds = seconds_until_failure(&holder, |link| link.record_reply_bytes(10)).await;
+        assert_eq!(seconds, Some(expected.as_secs()));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_download_waits_for_its_turn_at_a_holder_that_works() {
+    let signs: [fn(&PeerLink); 2] = [PeerLink::record_busy, |link| {
+        link.record_reply_bytes(QUOTA_BYTES as usize);
+    }];
+    for sign in signs {
+        let holder = LinkTable::default().link_to(NodeId::from_bytes([1; 32]));
+        assert_eq!(seconds_until_failure(&holder, sign).await, None);
+    }
 }

@@ -373,6 +373,9 @@ impl RequestLink {
             let Some(caller) = self.routes.lock().route(number, &reply, is_final)? else {
                 continue;
             };
+            if let ReplyData::Busy(_) = reply {
+                context.network.link(self.node).record_busy();
+            }
             if let ReplyData::Chunk { bytes: frame, .. } = &mut reply {
                 let sample = TransferSample {
                     len: frame.bytes.len() as u64,

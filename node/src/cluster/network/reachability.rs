@@ -35,7 +35,10 @@ impl ClusterContext {
     /// A member that has only just returned counts too, so that the requests that its outage has broken are repeated.
     pub(crate) fn is_any_awaited(&self, nodes: &[NodeId]) -> bool {
         nodes.iter().any(|&node| match self.reachability(node) {
-            Reachability::Reachable => self.network.link(node).has_just_connected(),
+            Reachability::Reachable => {
+                let link = self.network.link(node);
+                link.has_just_connected() && !link.has_failed_to_deliver()
+            }
             Reachability::Awaited => true,
             Reachability::GivenUp => false,
         })

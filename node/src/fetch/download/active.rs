@@ -17,6 +17,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use crate::fetch::download::block::{Block, ReceivedBlock, SharedBlockStorage};
 use crate::fetch::download::chunk_map::ChunkMap;
 use crate::fetch::download::error::DownloadError;
+use crate::fetch::download::progress::ProgressClock;
 use crate::fetch::download::spec::{DownloadPurpose, DownloadSpec, NarEncoding, WithheldBytes};
 use crate::fetch::download::spool::Spool;
 use crate::fetch::download::state::DownloadState;
@@ -32,6 +33,7 @@ pub(crate) struct Download {
     pub(crate) wire_bytes: Arc<AtomicU64>,
     /// Counts the uncompressed bytes of the NAR that are available, in whatever order.
     pub(crate) nar_bytes: Arc<AtomicU64>,
+    pub(crate) progress: ProgressClock,
     pub(super) storage: Arc<SharedBlockStorage>,
     spool: Arc<Spool>,
     window: Option<PassThroughWindow>,
@@ -241,6 +243,7 @@ impl Download {
             lease: storage.store.lease(),
             wire_bytes: Arc::default(),
             nar_bytes: Arc::default(),
+            progress: ProgressClock::default(),
             storage: Arc::clone(storage),
             spool: storage.spool_for(&spec),
             chunk_map: OnceLock::new(),

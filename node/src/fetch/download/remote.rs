@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use attic_p2p::ids::NodeId;
-use attic_p2p::link::Reachability;
+use attic_p2p::link::{PeerLink, Reachability};
 use futures::future::BoxFuture;
 
 use crate::fetch::download::active::Download;
@@ -45,6 +45,11 @@ pub(crate) trait RemoteNar: Send + Sync {
     /// on through an outage until they are given up.
     fn reachability(&self) -> Reachability {
         Reachability::Reachable
+    }
+
+    /// Returns the links to those machines. Without any, the transfer itself must limit how long a client waits.
+    fn links(&self) -> Vec<PeerLink> {
+        Vec::new()
     }
 
     /// Finds out in the background whether those machines are there, and tries to reconnect to them.

@@ -212,6 +212,13 @@ impl DownloadState {
         self.handles.iter().any(|purpose| purpose.is_for_client())
     }
 
+    /// Returns whether a client waits for the source. A pass-through whose reader lags behind waits for that instead.
+    pub(super) fn keeps_client_waiting(&self) -> bool {
+        let has_unread_block = self.reader_indices().any(|at| self.block(at).is_some());
+        let waits_for_reader = self.is_pass_through && has_unread_block;
+        self.handles.contains(&DownloadPurpose::Client) && !waits_for_reader
+    }
+
     /// Returns whether a client has yet to open its reader. It is expected to begin at the first block.
     fn is_awaiting_reader(&self) -> bool {
         self.readers_opened == 0 && self.has_client()

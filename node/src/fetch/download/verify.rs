@@ -122,6 +122,7 @@ async fn verify_blocks(
         // If memory for uncompressed blocks is short, the checked blocks leave theirs to those that are yet to come.
         let uncache = download.storage.is_cache_low();
         download.update(|state| state.mark_checked(count, uncache));
+        download.progress.record();
     }
     Ok(match hasher {
         Some(hasher) => hasher

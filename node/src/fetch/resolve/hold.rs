@@ -15,10 +15,11 @@ pub(crate) const NARINFO_HOLD_MAX: Duration = OUTAGE_MAX.saturating_sub(RETRY_EV
 /// The longest wait for a NAR on a busy node. It is below the five minutes after which Nix gives a request up.
 pub(super) const NAR_HOLD_MAX: Duration = Duration::from_secs(240);
 
-/// Waits until a download has had a few seconds, and its source is out of reach. Other sources are then worth a try.
-pub(super) async fn until_out_of_reach(nar: &dyn RemoteNar) {
+/// Waits until a download has had a few seconds, and its source is out of reach or `is_overdue`. Other sources are then
+/// worth a try.
+pub(super) async fn until_out_of_reach(nar: &dyn RemoteNar, is_overdue: impl Fn() -> bool) {
     sleep(NO_SOURCE_AFTER).await;
-    while nar.reachability() == Reachability::Reachable {
+    while nar.reachability() == Reachability::Reachable && !is_overdue() {
         sleep(RETRY_EVERY).await;
     }
 }

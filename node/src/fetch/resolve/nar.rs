@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_p2p::link::{OUTAGE_MAX, Reachability};
+use attic_p2p::link::{OUTAGE_MAX, PeerLink, Reachability};
 use attic_store::PathInfo;
 use futures::FutureExt;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -14,6 +14,7 @@ use crate::api::diagnosis::MissReason;
 use crate::cluster::directory::provenance::is_publicly_signed;
 use crate::fetch::download::error::DownloadError;
 use crate::fetch::download::handle::DownloadHandle;
+use crate::fetch::download::progress::ProgressClock;
 use crate::fetch::download::reader::DownloadReader;
 use crate::fetch::download::spec::{DownloadKey, DownloadPurpose, DownloadSpec, NarEncoding};
 use crate::fetch::resolve::delivery::{PrefetchHandle, RemoteNarReader};
@@ -47,8 +48,10 @@ pub(crate) struct NarSearch<'a, F> {
     location: ClientLocation,
     choose_range: F,
     wait_until: Instant,
-    /// Bounds the wait for sources that respond but never deliver the NAR.
-    outage_began_at: Option<Instant>,
+    /// Bounds the wait, however often the sources come and go, and however many downloads are begun.
+    clock: &'a ProgressClock,
+    /// The senders of the last download that brought no bytes.
+    senders: Vec<PeerLink>,
     /// The downloads that have failed although their source responds. The peers and the bucket share one.
     failed: Vec<DownloadKey>,
     /// Keeps the downloads running whose source is out of reach, so that their bytes are not fetched again.
@@ -64,6 +67,7 @@ where
         resolver: &'a PathResolver,
         query: &'a NarQuery,
         location: ClientLocation,
+        clock: &'a ProgressClock,
         choose_range: F,
     ) -> Self {
         Self {
@@ -72,7 +76,8 @@ where
             location,
             choose_range,
             wait_until: Instant::now() + NAR_HOLD_MAX,
-            outage_began_at: None,
+            clock,
+            senders: Vec::new(),
             failed: Vec::new(),
             interrupted: Vec::new(),
         }
@@ -91,14 +96,17 @@ where
                 Err(Miss::NotYet(reason)) => reason,
                 answer => return answer,
             };
-            let is_busy = matches!(reason, MissReason::Busy | MissReason::Indexing);
-            if !is_busy
-                && self
-                    .outage_began_at
-                    .get_or_insert_with(Instant::now)
-                    .elapsed()
-                    >= OUTAGE_MAX
-            {
+            if matches!(reason, MissReason::Busy | MissReason::Indexing) {
+                self.clock.record();
+            }
+            for download in &self.interrupted {
+                self.clock.advance_to(download.progress.last());
+            }
+            let waited = self.clock.idle_time();
+            if waited >= OUTAGE_MAX {
+                for link in &self.senders {
+                    link.record_undelivered(waited);
+                }
                 return Err(Miss::NotYet(reason));
             }
             // Nix repeats its request after a 503, and may then reach this node's next process.
@@ -110,7 +118,7 @@ where
     }
 
     /// Tries each source, then the public cache, and then peers whose announcement may not have arrived yet.
-    pub(crate) async fn search_once(&mut self) -> SearchResult<T> {
+    async fn search_once(&mut self) -> SearchResult<T> {
         let Self {
             resolver, query, ..
         } = *self;
@@ -203,7 +211,7 @@ where
             self.start_reading_race(&path, race, range).await?
         } else {
             let handle = downloads.start_for_client(Arc::clone(&path.nar));
-            let handle = timeout_at(self.wait_until, handle)
+            let handle = timeout_at(self.wait_until, self.clock.excuse(handle))
                 .await
                 .map_err(|_| BUSY)?;
             let handle = handle.map_err(|error| self.record_failure(&path, &error))?;
@@ -222,8 +230,15 @@ where
             }
             return Err(Miss::Absent(MissReason::Undelivered));
         }
+        let progressed_at = || match downloads.find(&spec.key) {
+            Some(download) => download.progress.last(),
+            // It waits for its turn.
+            None => Some(Instant::now()),
+        };
         let stored = self.resolver.store(path, DownloadPurpose::Client);
-        match timeout_at(self.wait_until, stored).await {
+        let stored = self.clock.follow(progressed_at, stored);
+        let stored = timeout_at(self.wait_until, stored).await;
+        match stored {
             Ok(Some(handle)) => Ok(ResolvedNar::Stored(handle)),
             Ok(None) => Err(self.miss_after_failure(path)),
             Err(_) => Err(BUSY),
@@ -238,15 +253,27 @@ where
         handle: DownloadHandle,
         range: Range<u64>,
     ) -> Result<RemoteNarReader, Miss> {
-        // An upstream counts as reachable after each response's headers, even if no body ever completes.
-        if path.origin != Origin::Upstream {
-            self.outage_began_at = None;
-        }
+        let clock = self.clock;
+        let senders = path.nar.links();
+        let download = handle.download();
+        // An upstream limits its own attempts. Their bytes must not count, since each may break off at the same place.
+        let is_clocked = !senders.is_empty();
+        let progressed_at = || {
+            if is_clocked {
+                download.progress.last()
+            } else {
+                None
+            }
+        };
+        let is_overdue = || is_clocked && clock.idle_time() >= OUTAGE_MAX;
         let mut reader = DownloadReader::new(handle, self.query.encoding, range);
         let spec = path.nar.spec();
         let started = tokio::select! {
-            started = reader.start(Instant::now() + NAR_HOLD_MAX) => started,
-            () = until_out_of_reach(&*path.nar) => {
+            started = clock.follow(progressed_at, reader.start(Instant::now() + NAR_HOLD_MAX)) => started,
+            () = until_out_of_reach(&*path.nar, is_overdue) => {
+                if is_clocked {
+                    self.senders = senders;
+                }
                 if !reader.handle().is_pass_through() {
                     self.interrupted.push(reader.handle().clone_for_client());
                 }
@@ -271,8 +298,10 @@ where
         race: DownloadRace,
         range: Range<u64>,
     ) -> Result<RemoteNarReader, Miss> {
+        let progressed_at = race.watch_progress();
         let mut reader = Box::new(RaceReader::new(race, range));
-        let started = timeout_at(self.wait_until, reader.start()).await;
+        let started = self.clock.follow(progressed_at, reader.start());
+        let started = timeout_at(self.wait_until, started).await;
         let started = started.map_err(|_| BUSY)?;
         started.map_err(|error| self.record_failure(path, &error))?;
         Ok(RemoteNarReader::Race(reader))

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use attic_p2p::ids::NodeId;
-use attic_p2p::link::Reachability;
+use attic_p2p::link::{PeerLink, Reachability};
 use attic_p2p::record::PathRecord;
 use futures::future::BoxFuture;
 use tokio::sync::Semaphore;
@@ -173,6 +173,12 @@ impl RemoteNar for ClusterNar {
             Some(bucket) if self.origin == Origin::S3 => members.min(bucket.reachability()),
             Some(_) | None => members,
         }
+    }
+
+    fn links(&self) -> Vec<PeerLink> {
+        let network = &self.paths.context.network;
+        let senders = self.senders().into_iter();
+        senders.map(|node| network.link(node)).collect()
     }
 
     fn probe(&self) {

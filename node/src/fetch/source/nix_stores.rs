@@ -18,7 +18,7 @@ use std::sync::atomic::AtomicUsize;
 use std::time::{Duration, Instant};
 
 use attic_p2p::ids::{CacheId, NodeId};
-use attic_p2p::link::Reachability;
+use attic_p2p::link::{PeerLink, Reachability};
 use attic_p2p::placement::rank;
 use attic_store::{NarHash, PathInfo, StorePathHash};
 use futures::StreamExt;
@@ -477,6 +477,12 @@ impl RemoteNar for NixStoreNar {
 
     fn reachability(&self) -> Reachability {
         self.context.best_reachability(&self.members())
+    }
+
+    fn links(&self) -> Vec<PeerLink> {
+        let network = &self.context.network;
+        let members = self.members().into_iter();
+        members.map(|node| network.link(node)).collect()
     }
 
     fn probe(&self) {

@@ -11,7 +11,7 @@ use testnet::sys::hash_part;
 use super::push_and_spread;
 
 #[test]
-fn nix_is_held_until_the_holder_has_restarted_but_a_push_and_doctor_are_not() {
+fn nix_is_held_until_the_holder_has_restarted_but_doctor_is_not() {
     let mut cluster = ProcessCluster::joined_with_config(2, ONE_COPY);
     let path = push_and_spread(&cluster, 0, &[1], "outage-restart", 100_000);
     let nar = cluster[1].nar_target(&path);
@@ -20,8 +20,11 @@ fn nix_is_held_until_the_holder_has_restarted_but_a_push_and_doctor_are_not() {
     let held = begin_requests(&cluster[1], &path, &nar);
 
     let hash = hash_part(&path);
-    let check_before_upload = Request::head(&format!("/main/{hash}.narinfo"));
-    assert_eq!(cluster[1].send(check_before_upload).status, 404);
+    let held_heads = [format!("/main/{hash}.narinfo"), nar].map(|target| {
+        let mut connection = cluster[1].connect();
+        connection.begin(&Request::head(&target)).unwrap();
+        connection
+    });
     let diagnosis: PathDiagnosis = cluster[1].api_get(&format!("caches/main/diagnosis/{hash}"));
     assert_eq!(diagnosis.miss, Some(MissReason::HoldersUnreachable));
     let unknown = random_path("outage-unknown", 100);
@@ -31,8 +34,9 @@ fn nix_is_held_until_the_holder_has_restarted_but_a_push_and_doctor_are_not() {
     for mut connection in held {
         assert_eq!(connection.read_response(false).unwrap().status, 200);
     }
-    let misses = cluster[1].metric("attic_node_misses_total{reason=\"holders-unreachable\"}");
-    assert_eq!(misses, Some(1.0));
+    for mut connection in held_heads {
+        assert_eq!(connection.read_response(true).unwrap().status, 200);
+    }
 }
 
 #[test]

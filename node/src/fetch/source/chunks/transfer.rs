@@ -279,7 +279,8 @@ impl RunningChunkTransfer {
             }
             Ok(local)
         };
-        scheduler.add_stored_chunks(blocking(find).await?);
+        let stored = self.download.progress.excuse(blocking(find)).await?;
+        scheduler.add_stored_chunks(stored);
         Ok(())
     }
 
@@ -530,7 +531,11 @@ impl RunningChunkTransfer {
             // The scheduler would mistake a repeated reply for progress.
             (ReplyData::Have(have), Some(known)) if have == *known => return,
             (ReplyData::Have(have), _) => return peer.set_have(have),
-            (ReplyData::Intent(sections), _) => return peer.set_intent(sections),
+            (ReplyData::Intent(sections), _) => {
+                // The neighbour repeats its intent only while those sections are arriving there.
+                self.download.progress.record();
+                return peer.set_intent(sections);
+            }
             (ReplyData::Gained(sections), Some(HeldSections::Partial(have))) => {
                 insert_all(have, sections.iter().copied());
                 FetchEvent::SectionsGained { node, sections }

@@ -224,6 +224,7 @@ impl MemberStoreLink {
             .await
             .ok();
         if reply == Some(NixStoreReply::RetryLater) {
+            self.link.record_busy();
             sleep(RETRY_PAUSE).await;
         }
         reply

@@ -101,6 +101,16 @@ impl DownloadRace {
         }
     }
 
+    /// Returns a function that tells when either side last made progress. It does not keep the race running.
+    pub(crate) fn watch_progress(&self) -> impl Fn() -> Option<tokio::time::Instant> + use<> {
+        let state = self.state.subscribe();
+        move || {
+            let state = state.borrow();
+            let sides = state.side_downloads.0.iter().flatten();
+            sides.filter_map(|side| side.handle.progress.last()).max()
+        }
+    }
+
     pub(crate) fn has_failed(&self) -> bool {
         matches!(self.state.borrow().outcome, Some(Err(_)))
     }
