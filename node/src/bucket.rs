@@ -12,7 +12,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use attic_p2p::ids::{ClusterId, ManifestId, NodeId};
 use attic_p2p::journal::{ENTRY_LEN_MAX, JOURNALS, JournalEntry};
-use attic_p2p::link::Reachability;
+use attic_p2p::link::{PeerLink, Reachability};
 use attic_p2p::signed::Signed;
 use attic_store::bucket::pack::{BucketLocation, BuiltPack, PackContents, is_manifest};
 use attic_store::bucket::{Bucket, BucketError, BucketIndex, ListedObject, for_each_object};
@@ -26,6 +26,7 @@ use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::bucket::damage::PackDamage;
+use crate::bucket::linked::LinkedBucket;
 use crate::bucket::losses::LossTracker;
 use crate::bucket::outage::OutageLog;
 use crate::sys::expiring_map::{ExpiringMap, expiring_map};
@@ -36,6 +37,7 @@ pub(crate) mod clock;
 pub(crate) mod confirm;
 pub(crate) mod damage;
 pub(crate) mod journals;
+mod linked;
 pub(crate) mod listing_order;
 pub(crate) mod losses;
 pub mod objects;
@@ -51,6 +53,8 @@ pub(crate) mod verify;
 /// Downloads and uploads to peers read through it. Background workers in `jobs/bucket/` refresh it and write packs.
 pub(crate) struct SharedBucket {
     pub(crate) remote: Arc<dyn Bucket>,
+    /// The same client as `remote`.
+    linked: Arc<LinkedBucket>,
     /// Display name: `s3://bucket/prefix`.
     pub(crate) name: String,
     pub(crate) cluster: ClusterId,
@@ -110,8 +114,10 @@ impl SharedBucket {
             let _ = std::fs::remove_dir_all(dir);
             BucketIndex::open(dir)
         })?;
+        let linked = Arc::new(LinkedBucket::new(remote));
         Ok(Self {
-            remote,
+            remote: linked.clone(),
+            linked,
             losses: LossTracker::open(dir, format!("{name} {endpoint}")),
             own_entry: Mutex::default(),
             has_read_journals: AtomicBool::new(false),
@@ -191,12 +197,30 @@ impl SharedBucket {
         !health.reads_fail && open_until.is_none_or(|until| until <= SystemTime::now())
     }
 
+    /// Unlike `is_reachable`, this notices a silent bucket before any request has timed out.
     pub(crate) fn reachability(&self) -> Reachability {
+        let by_replies = self
+            .link()
+            .map_or(Reachability::Reachable, PeerLink::reachability);
         if self.is_reachable() {
-            Reachability::Reachable
+            by_replies
         } else {
-            Reachability::after(self.outage.duration())
+            by_replies.max(Reachability::after(self.outage.duration()))
         }
+    }
+
+    /// Whether downloads send requests to the bucket. They do so while it is silent, until it is given up.
+    pub(crate) fn is_worth_reading(&self) -> bool {
+        self.is_reachable() && self.reachability() != Reachability::GivenUp
+    }
+
+    /// Reports all later requests, and the bytes that they bring, to `link`.
+    pub(crate) fn report_to(&self, link: PeerLink) {
+        self.linked.report_to(link);
+    }
+
+    pub(crate) fn link(&self) -> Option<&PeerLink> {
+        self.linked.link()
     }
 
     /// Whether all packs have been listed since startup. Until then, a miss in the index proves nothing.
@@ -302,7 +326,7 @@ impl SharedBucket {
         pack: &PackId,
         range: std::ops::Range<u64>,
     ) -> Result<Option<Bytes>, BucketError> {
-        match self.remote.get_range(&pack.object_key(), range).await {
+        match self.read_range(&pack.object_key(), range).await {
             Ok(bytes) => Ok(Some(bytes)),
             Err(BucketError::NotFound { .. }) => {
                 self.report_vanished_pack(*pack);
@@ -319,6 +343,24 @@ impl SharedBucket {
                 Err(error)
             }
         }
+    }
+
+    /// Repeats a read if no bytes of any object arrive. TCP doubles its pause after each lost packet, so a new request
+    /// gets through sooner after an outage. A range that is merely slow is never repeated.
+    async fn read_range(
+        &self,
+        key: &str,
+        range: std::ops::Range<u64>,
+    ) -> Result<Bytes, BucketError> {
+        if let Some(link) = self.link() {
+            for seconds in REPEAT_AFTER_SECONDS {
+                let read = self.remote.get_range(key, range.clone());
+                if let Ok(outcome) = link.wait(Duration::from_secs(seconds), read).await {
+                    return outcome;
+                }
+            }
+        }
+        self.remote.get_range(key, range).await
     }
 
     /// Marks a pack as damaged so that keepers do not rely on it.
@@ -434,6 +476,8 @@ pub(crate) async fn read_journal_entry(
 }
 
 pub(crate) const REQUESTS_MAX: usize = 16;
+/// The silences after which a read is repeated. They grow, so that a server that is slow to begin gets its time.
+const REPEAT_AFTER_SECONDS: [u64; 3] = [3, 6, 12];
 /// The index is flushed after this many packs. After a crash, each unflushed pack costs one request.
 const UNSAVED_PACKS_MAX: u64 = 32;
 /// No object has this key. A probe requests it if no journal entry is known.

@@ -111,6 +111,14 @@ impl LinkTable {
         }
     }
 
+    /// The link to a server such as the bucket, under an `id` that no node has. It is reachable unless it owes a reply.
+    /// The caller must keep the link, and report all requests and their bytes to it.
+    pub fn link_to_server(&self, id: NodeId) -> PeerLink {
+        let link = self.link_to(id);
+        link.peer().connect_per_request();
+        link
+    }
+
     pub(crate) fn retain_members(&self, is_member: impl Fn(&NodeId) -> bool) {
         let mut by_node = self.by_node.lock();
         by_node.retain(|node, state| is_member(node) || is_in_use(state));
@@ -129,6 +137,9 @@ impl LinkTable {
     pub(crate) fn tick(&self) {
         self.running_at.lock().get_or_insert(self.now());
         self.discount_pause();
+        for state in self.by_node.lock().values() {
+            state.peer.lock().forget_old_requests(self.now());
+        }
     }
 
     /// The monotonic clock stops while a machine sleeps, but not while a process or a virtual machine is suspended.
@@ -487,6 +498,24 @@ mod tests {
         link.record_connected();
         link.record_lost();
         assert_eq!(link.reachability(), Reachability::Awaited);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_server_is_out_of_reach_only_while_it_owes_a_reply_and_sends_nothing() {
+        let links = LinkTable::default();
+        let link = links.link_to_server(NodeId::from_bytes([1; 32]));
+        run_for(&links, 2 * OUTAGE_MAX).await;
+        assert_eq!(link.reachability(), Reachability::Reachable);
+        let request = link.expect_reply();
+        run_for(&links, UNREACHABLE_AFTER).await;
+        assert_eq!(link.reachability(), Reachability::Awaited);
+        link.record_reply_bytes(1);
+        assert_eq!(link.reachability(), Reachability::Reachable);
+        run_for(&links, OUTAGE_MAX).await;
+        assert_eq!(link.reachability(), Reachability::GivenUp);
+        drop(request);
+        run_for(&links, OUTAGE_MAX).await;
+        assert_eq!(link.reachability(), Reachability::Reachable);
     }
 
     #[tokio::test(start_paused = true)]

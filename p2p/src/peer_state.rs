@@ -40,6 +40,10 @@ enum ConnectionState {
     Lost {
         unanswered_since: Duration,
     },
+    /// The source is a server without a lasting connection or pings, so only its replies tell whether it is there.
+    PerRequest {
+        last_request_ended_at: Duration,
+    },
 }
 
 impl PeerHealth {
@@ -60,8 +64,29 @@ impl PeerHealth {
         self.connection = ConnectionState::Unneeded;
     }
 
+    pub(crate) fn connect_per_request(&mut self) {
+        self.connection = ConnectionState::PerRequest {
+            last_request_ended_at: Duration::ZERO,
+        };
+    }
+
+    /// Forgets the unanswered requests to a server that nobody has tried for a while, as no ping would end its outage.
+    pub(crate) fn forget_old_requests(&mut self, now: Duration) {
+        if let ConnectionState::PerRequest {
+            last_request_ended_at,
+        } = self.connection
+            && self.open_requests == 0
+            && now >= last_request_ended_at + UNANSWERED_TTL
+        {
+            self.awaiting_since = None;
+        }
+    }
+
     pub(crate) fn is_connected(&self) -> bool {
-        matches!(self.connection, ConnectionState::Open { .. })
+        matches!(
+            self.connection,
+            ConnectionState::Open { .. } | ConnectionState::PerRequest { .. }
+        )
     }
 
     pub(crate) fn is_unneeded(&self) -> bool {
@@ -99,6 +124,15 @@ impl PeerHealth {
     /// Ends one [`PeerHealth::expect_reply`].
     pub(crate) fn stop_expecting(&mut self, now: Duration, has_replied: bool) {
         self.open_requests -= 1;
+        if let ConnectionState::PerRequest {
+            last_request_ended_at,
+        } = &mut self.connection
+        {
+            *last_request_ended_at = now;
+            if has_replied {
+                self.last_heard_at = Some(now);
+            }
+        }
         if has_replied {
             self.restart_wait(now);
         }
@@ -119,6 +153,9 @@ impl PeerHealth {
                 Some(ping_at.min(requested_at.max(self.progress.last_progress_at())))
             }
             ConnectionState::Lost { unanswered_since } => Some(unanswered_since),
+            ConnectionState::PerRequest { .. } => {
+                Some(self.awaiting_since?.max(self.progress.last_progress_at()))
+            }
         }
     }
 
@@ -140,7 +177,7 @@ impl PeerHealth {
             *since = self.progress.last_progress_at().max(*since) + pause;
         }
         match &mut self.connection {
-            ConnectionState::Unneeded => {}
+            ConnectionState::Unneeded | ConnectionState::PerRequest { .. } => {}
             ConnectionState::Open { heard_at } => *heard_at += pause,
             ConnectionState::Lost { unanswered_since } => *unanswered_since += pause,
         }
@@ -181,6 +218,8 @@ impl PeerHealth {
 pub(crate) const PING_INTERVAL: Duration = Duration::from_secs(20);
 /// How often a peer that a client waits for is queried or dialed.
 pub const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// This is longer than the pause between two attempts to reach a server.
+const UNANSWERED_TTL: Duration = Duration::from_secs(10);
 const LATE_IN_A_ROW: u8 = 3;
 
 #[cfg(test)]

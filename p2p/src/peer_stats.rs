@@ -145,7 +145,7 @@ impl PeerTable {
         peer.rtt = Some(peer.rtt.map_or(rtt, |known| known.min(rtt)));
     }
 
-    /// Updates the progress of the peer's link. A source without one, like the bucket, is rated by its chunks alone.
+    /// Updates the progress of the peer's link.
     pub fn observe_link(&mut self, node: NodeId, link: LinkProgress) {
         self.touch(node).link = link;
     }

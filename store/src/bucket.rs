@@ -34,6 +34,9 @@ pub use index::BucketIndex;
 
 pub type BucketFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T, BucketError>> + Send + 'a>>;
 
+/// Is called with the length of each part of an object that arrives. It must be quick.
+pub type ReadObserver = Arc<dyn Fn(usize) + Send + Sync>;
+
 /// Objects under one prefix of one bucket.
 ///
 /// **Keys** are relative to that prefix and must satisfy [`is_key`]. An invalid key fails with
@@ -84,6 +87,10 @@ pub trait Bucket: Send + Sync {
     fn new_client(&self, _page_len: u16) -> Option<Arc<dyn Bucket>> {
         None
     }
+
+    /// Has later reads report their progress to `observer`, instead of any earlier one. A bucket without connections
+    /// never calls it.
+    fn observe_reads(&self, _observer: ReadObserver) {}
 
     /// Request counters since startup.
     fn counters(&self) -> BucketCounters;

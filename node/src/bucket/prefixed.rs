@@ -3,7 +3,9 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-use attic_store::bucket::{Bucket, BucketCounters, BucketFuture, BucketHealth, ListPage};
+use attic_store::bucket::{
+    Bucket, BucketCounters, BucketFuture, BucketHealth, ListPage, ReadObserver,
+};
 use bytes::Bytes;
 
 pub(crate) struct PrefixedBucket {
@@ -54,6 +56,10 @@ impl Bucket for PrefixedBucket {
 
     fn delete<'a>(&'a self, key: &'a str) -> BucketFuture<'a, ()> {
         Box::pin(async move { self.inner.delete(&self.key(key)).await })
+    }
+
+    fn observe_reads(&self, observer: ReadObserver) {
+        self.inner.observe_reads(observer);
     }
 
     fn counters(&self) -> BucketCounters {

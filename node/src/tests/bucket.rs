@@ -7,10 +7,12 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use attic_p2p::directory::DirectoryChange;
+use attic_p2p::fetch::NO_SOURCE_AFTER;
 use attic_p2p::ids::{CacheId, RecordId};
 use attic_p2p::journal::{
     Condemnations, JOURNALS, JournalEntry, PackReference, condemnations_key, parse_entry_key,
 };
+use attic_p2p::link::Reachability;
 use attic_p2p::record::{PathRemovalRecord, Record, RemovalReason};
 use attic_p2p::signed::Signed;
 use attic_store::bucket::memory::{InjectedFault, MemoryBucket};
@@ -970,6 +972,35 @@ async fn a_slow_bucket_misses_at_the_deadline_and_hits_on_retry() {
     let found = timeout(Duration::from_secs(60), retried).await;
     let found = found.expect("a retry finds it");
     assert_eq!(found.info.nar_hash, announced.nar);
+}
+
+/// Regression: a download failed after five seconds, because the bucket counted as reachable until a timeout.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_download_outlasts_a_silence_of_the_bucket() {
+    let (keeper, path, announced) = TestKeeper::with_path(100_000).await;
+    let bucket = Arc::new(StallingBucket::new(keeper.bucket.new_shared_client()));
+    bucket.is_responding.send_replace(true);
+    let member = member_with(bucket.clone()).await;
+    keeper.member.admit(&member, "*", &[]).await;
+    member.until_known(keeper.cache(), &path).await;
+    let cluster = member.cluster();
+    let shared = cluster.view.bucket.get().unwrap();
+    assert!(shared.has_after_refresh(announced.manifest).await);
+    // A keeper that is merely off would be awaited itself.
+    let id = keeper.member.id();
+    cluster.context.ban_revoked(id).await;
+    until("the keeper is given up", || {
+        cluster.context.reachability(id) == Reachability::GivenUp
+    })
+    .await;
+
+    bucket.is_responding.send_replace(false);
+    let handle = TestFetcher::of(&cluster).download(&announced, DownloadPurpose::Client);
+    let early_end = timeout(NO_SOURCE_AFTER * 3 / 2, handle.until_verified()).await;
+    assert!(early_end.is_err(), "{early_end:?}");
+    assert_eq!(shared.reachability(), Reachability::Awaited);
+    bucket.is_responding.send_replace(true);
+    handle.until_verified().await.unwrap();
 }
 
 /// A bucket that stalls until `answers` is set.

@@ -86,7 +86,7 @@ impl FetchScheduler {
             node,
             request,
             ranges,
-            deadline: self.request_timeout(&node),
+            deadline: WAIT_MAX,
         });
     }
 
@@ -169,14 +169,6 @@ impl FetchScheduler {
     pub(super) fn leave_queues(&mut self, peers: &mut PeerTable) {
         for (urgency, node) in self.queue_entries.drain(..) {
             peers.dequeue(urgency, node);
-        }
-    }
-
-    /// The time after which a request counts as lost. For a peer it is long, since stall detection reacts much sooner.
-    pub(super) fn request_timeout(&self, node: &NodeId) -> Duration {
-        match self.sources.get(node) {
-            Some(source) if source.tier == SourceTier::Origin => ORIGIN_DEADLINE,
-            _ => WAIT_MAX,
         }
     }
 
@@ -263,5 +255,3 @@ const BLOCK_MIN: u64 = 128 << 10;
 const BLOCK_MAX: u64 = 4 << 20;
 /// A source with outstanding requests stops counting as active after this much silence.
 const SILENT_AFTER: Duration = Duration::from_millis(100);
-/// The timeout of a request to the bucket. It is far longer than stall detection takes.
-const ORIGIN_DEADLINE: Duration = Duration::from_secs(15);

@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::requests::SentRequest;
 use super::sources::ChunkSource;
 use super::{
-    FetchAction, FetchScheduler, HEDGE_AFTER_MIN, RequestId, STALLED_AFTER, SourceTier,
+    FetchAction, FetchScheduler, HEDGE_AFTER_MIN, RequestId, STALLED_AFTER, SourceTier, WAIT_MAX,
     WINDOW_SECTIONS,
 };
 use crate::ids::NodeId;
@@ -26,7 +26,7 @@ impl FetchScheduler {
                 self.sources.set_stalled_at(node, Some(now));
             }
         }
-        let expired = |sent: &SentRequest| sent.issued_at + self.request_timeout(&sent.node) <= now;
+        let expired = |sent: &SentRequest| sent.issued_at + WAIT_MAX <= now;
         for (id, node) in self.requests.matching(expired) {
             self.actions.push(FetchAction::Cancel { node, request: id });
             self.drop_request(node, id, peers);
@@ -71,12 +71,9 @@ impl FetchScheduler {
         stalled.map(|(node, _)| *node).collect()
     }
 
-    /// Whether to cancel the requests at `node`. Requests on a peer's stream are never lost, so cancelling helps only
-    /// if another source is quicker. The bucket is always worth a new request, as each has a connection of its own.
+    /// Whether to cancel the requests at `node`. Requests are never lost on the way, so cancelling helps only if
+    /// another source is quicker.
     fn is_worth_cancelling(&self, now: Duration, node: NodeId, peers: &PeerTable) -> bool {
-        if self.sources.tier(&node) == Some(SourceTier::Origin) {
-            return true;
-        }
         let in_flight = self.requests.in_flight.values();
         let mut requests = in_flight.filter(|request| request.node == node);
         // `may_move_request` delays a move to a farther source, and any move while many nodes queue at a local source.

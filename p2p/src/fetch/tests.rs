@@ -398,6 +398,18 @@ fn a_queued_request_is_not_repeated_and_waits_while_its_link_keeps_the_lowest_ra
 }
 
 #[test]
+fn a_slow_request_to_the_bucket_is_not_cancelled() {
+    let (mut fetch, mut peers) = fetch(20, u64::MAX);
+    fetch.handle(at(0), source(1, SourceTier::Origin), &mut peers);
+    let mut link = LinkProgress::default();
+    for now in (100..60_000).step_by(100).map(at) {
+        link.record_reply_bytes(now, RATE_MIN);
+        peers.observe_link(node(1), link);
+        assert_eq!(fetch.handle(now, FetchEvent::Tick, &mut peers), []);
+    }
+}
+
+#[test]
 fn a_slow_source_that_is_alive_is_left_for_a_fast_one() {
     let (mut fetch, mut peers) = fetch(20, u64::MAX);
     fetch.handle(at(0), source(1, SourceTier::Lan), &mut peers);

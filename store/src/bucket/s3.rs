@@ -44,7 +44,7 @@ use uplink::UplinkMeter;
 
 use super::{
     Bucket, BucketCounters, BucketError, BucketFuture, BucketHealth, BucketOp, ListPage,
-    ListedObject,
+    ListedObject, ReadObserver,
 };
 use crate::breaker::{BreakerPolicy, CircuitBreaker};
 use crate::lock::Mutex;
@@ -63,6 +63,7 @@ pub struct S3Bucket {
     limiter: ConcurrencyLimiter,
     clock: ServerClock,
     state: Mutex<S3ClientState>,
+    observer: Mutex<ReadObserver>,
 }
 
 #[derive(Debug)]
@@ -88,7 +89,9 @@ impl S3Bucket {
             Some(endpoint) => format!("{} at {endpoint}", options.bucket),
             None => options.bucket.clone(),
         };
+        let observer: ReadObserver = Arc::new(|_| {});
         Self {
+            observer: Mutex::new(observer),
             client: build_client(&options, &clock),
             options,
             name,
@@ -314,7 +317,8 @@ impl S3Bucket {
             let key = target.key.to_owned();
             return Err(BucketError::TooLong { key, len, len_max }.into());
         }
-        let body = read_body(target, output.body, len, time).await?;
+        let observer = Arc::clone(&self.observer.lock());
+        let body = read_body(target, output.body, len, time, observer).await?;
         self.state.lock().counters.get.bytes += len;
         Ok(body)
     }
@@ -478,6 +482,10 @@ impl Bucket for S3Bucket {
             page_len: Some(page_len),
             ..self.options.clone()
         })))
+    }
+
+    fn observe_reads(&self, observer: ReadObserver) {
+        *self.observer.lock() = observer;
     }
 
     fn counters(&self) -> BucketCounters {

@@ -576,3 +576,19 @@ fn invalid_options_are_refused() {
     let wrong = check(|options| options.region = Some(String::new()));
     assert_eq!(wrong, Some(S3OptionsError::Region(String::new())));
 }
+
+#[tokio::test]
+async fn the_bytes_of_a_range_are_reported_before_it_is_complete() {
+    let head = "HTTP/1.1 206 Partial Content\r\nContent-Length: 10\r\nContent-Range: bytes 0-9/10";
+    let beginning = format!("{head}\r\n\r\nx").into_bytes();
+    let server = ScriptedServer::new(vec![ScriptedResponse::Stall(beginning)]).await;
+    let bucket = server.bucket();
+    let (sender, mut reported) = tokio::sync::mpsc::unbounded_channel();
+    bucket.observe_reads(Arc::new(move |len| {
+        sender.send(len).expect("the test listens")
+    }));
+    tokio::select! {
+        len = reported.recv() => assert_eq!(len, Some(1)),
+        outcome = bucket.get_range("pack", 0..10) => panic!("{outcome:?}"),
+    }
+}

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use attic_p2p::ids::NodeId;
+use attic_p2p::link::PeerLink;
 use attic_p2p::provider::LocalCopy;
 use attic_p2p::wire::{
     ChunkRange, ChunkedNarId, HeldSections, NarLayout, RequestPriority, SectionSet,
@@ -62,6 +63,10 @@ impl BucketChunkSource {
             reads: Semaphore::new(READS_MAX),
             located: Mutex::new(expiring_map(Duration::MAX, LOCATED_MAX)),
         }
+    }
+
+    pub(crate) fn link(&self) -> Option<&PeerLink> {
+        self.shared.link()
     }
 
     /// Starts a request, whose responses go to `listener`. If the bucket fails, the response is to try again later.

@@ -65,7 +65,11 @@ impl BucketSource {
     async fn check_deliverable(&self, cache: &Cache, record: &PathRecord) -> Result<(), Miss> {
         let context = &self.finder.context;
         let is_public = || is_publicly_signed(&context.local, cache, &record.info);
-        let Some(bucket) = self.bucket.as_ref().filter(|bucket| bucket.is_reachable()) else {
+        let Some(bucket) = self
+            .bucket
+            .as_ref()
+            .filter(|bucket| bucket.is_worth_reading())
+        else {
             if self.has_delegate(record).await {
                 return Ok(());
             }
@@ -95,11 +99,14 @@ impl BucketSource {
         }
         match timeout(self.finder.deadline, bucket.has_after_refresh(manifest)).await {
             Ok(true) => Ok(()),
-            Err(_) if !bucket.is_indexed() || self.is_durable(record).await => Err(Miss::outage(
-                MissReason::Indexing,
-                Reachability::Awaited,
-                is_public,
-            )),
+            Err(_) if !bucket.is_indexed() || self.is_durable(record).await => {
+                let reachability = bucket.reachability();
+                let reason = match reachability {
+                    Reachability::Reachable => MissReason::Indexing,
+                    Reachability::Awaited | Reachability::GivenUp => MissReason::BucketUnreachable,
+                };
+                Err(Miss::outage(reason, reachability, is_public))
+            }
             Ok(false) | Err(_) => Err(Miss::UNKNOWN),
         }
     }

@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 use crate::bucket::SharedBucket;
 use crate::caches::announced_nar::AnnouncedNar;
 use crate::cluster::exchange::ChunkExchange;
-use crate::cluster::exchange::bucket::BucketChunkSource;
+use crate::cluster::exchange::bucket::{BUCKET, BucketChunkSource};
 use crate::fetch::download::remote::NarTransfer;
 use crate::fetch::download::spec::{DownloadKey, DownloadSpec, WithheldBytes};
 use crate::fetch::source::chunks::context::{ChunkTotals, ChunkTransferContext};
@@ -51,6 +51,9 @@ impl ChunkFetcher {
         holders: Arc<dyn HolderLookup>,
     ) -> (Arc<Self>, mpsc::Receiver<provider::ProviderEvent>) {
         let (progress, receiver) = mpsc::channel(PROGRESS_MAX);
+        if let Some(bucket) = &bucket {
+            bucket.report_to(exchange.links().link_to_server(BUCKET));
+        }
         let bucket =
             bucket.map(|bucket| Arc::new(BucketChunkSource::new(bucket, exchange.memory())));
         let context = ChunkTransferContext {

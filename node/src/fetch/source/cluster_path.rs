@@ -176,9 +176,15 @@ impl RemoteNar for ClusterNar {
     }
 
     fn links(&self) -> Vec<PeerLink> {
-        let network = &self.paths.context.network;
+        let context = &self.paths.context;
         let senders = self.senders().into_iter();
-        senders.map(|node| network.link(node)).collect()
+        let mut links: Vec<PeerLink> = senders.map(|node| context.network.link(node)).collect();
+        if self.origin == Origin::S3
+            && let Some(bucket) = context.view.bucket.get()
+        {
+            links.extend(bucket.link().cloned());
+        }
+        links
     }
 
     fn probe(&self) {

@@ -8,7 +8,7 @@ use aws_sdk_s3::primitives::ByteStream;
 use bytes::{Bytes, BytesMut};
 use tokio::time::timeout;
 
-use super::super::BucketError;
+use super::super::{BucketError, ReadObserver};
 use super::failure::{AttemptFailure, S3ErrorContext, invalid_response, root_cause, timed_out};
 
 /// Completes a `Truncated` error from a 416 response: `wanted` becomes the end of the requested range, and the object's
@@ -74,6 +74,7 @@ pub(super) async fn read_body(
     mut body: ByteStream,
     len: u64,
     pause_max: Duration,
+    observer: ReadObserver,
 ) -> Result<Bytes, AttemptFailure> {
     let short_body = |read: usize, reason: &str| {
         AttemptFailure::ShortBody(format!("it announced {len} bytes and sent {read}{reason}"))
@@ -86,6 +87,7 @@ pub(super) async fn read_body(
         if (read.len() + fragment.len()) as u64 > len {
             return Err(invalid_response(target, "it sends more than it announced").into());
         }
+        observer(fragment.len());
         if read.is_empty() {
             if fragment.len() as u64 == len {
                 return Ok(fragment);

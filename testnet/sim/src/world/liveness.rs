@@ -8,7 +8,6 @@ use attic_p2p::fetch::NO_SOURCE_AFTER;
 use crate::content::NarIndex;
 use crate::index::HostIndex;
 use crate::message::StreamKind;
-use crate::scenario::HostBehaviour;
 use crate::world::{HostTimer, SimulatedWorld};
 
 impl SimulatedWorld {
@@ -42,7 +41,7 @@ impl SimulatedWorld {
         }
     }
 
-    /// Gives the schedulers the state of the links, as often as the node does. The bucket has none.
+    /// Gives the schedulers the state of the links, as often as the node does.
     pub(crate) fn observe_links(&mut self, at: HostIndex) {
         let now = self.now();
         if now < self.hosts[at].observed_at + OBSERVE_EVERY {
@@ -50,11 +49,9 @@ impl SimulatedWorld {
         }
         self.hosts[at].observed_at = now;
         for peer in self.hosts[at].links.keys().copied().collect::<Vec<_>>() {
-            if self.hosts[peer].behaviour != HostBehaviour::Bucket {
-                let node = self.hosts[peer].node;
-                let progress = self.hosts[at].liveness.progress(peer);
-                self.hosts[at].peers.observe_link(node, progress);
-            }
+            let node = self.hosts[peer].node;
+            let progress = self.hosts[at].liveness.progress(peer);
+            self.hosts[at].peers.observe_link(node, progress);
         }
     }
 

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use attic_p2p::fetch::SourceTier;
 use attic_p2p::ids::NodeId;
+use attic_p2p::link::Reachability;
 use attic_p2p::placement::rank;
 use attic_store::{ChunkId, Lease, PathInfo, StorePath};
 use futures::future::BoxFuture;
@@ -40,7 +41,7 @@ pub(crate) trait HolderLookup: Send + Sync + 'static {
         Box::pin(async { None })
     }
 
-    /// Returns whether a holder or one of `delegates` is out of reach, but worth waiting for.
+    /// Returns whether a holder or one of `delegates` is out of reach, but worth waiting for. The bucket may be one.
     fn is_any_awaited(&self, _nar: &AnnouncedNar, _delegates: &BTreeSet<NodeId>) -> bool {
         false
     }
@@ -92,7 +93,7 @@ pub(crate) struct ClusterHolders {
 impl ClusterHolders {
     fn readable_bucket(&self) -> Option<&Arc<SharedBucket>> {
         let bucket = self.bucket.as_ref();
-        bucket.filter(|bucket| bucket.is_reachable() && !bucket.is_index_deferred())
+        bucket.filter(|bucket| bucket.is_worth_reading() && !bucket.is_index_deferred())
     }
 
     /// Returns a store path that has the NAR, from a peer's recent reply or from the directory. This blocks the thread.
@@ -161,10 +162,9 @@ impl HolderLookup for ClusterHolders {
 
     fn delegate(self: Arc<Self>, nar: AnnouncedNar) -> BoxFuture<'static, Option<NodeId>> {
         Box::pin(async move {
-            if self
-                .readable_bucket()
-                .is_some_and(|bucket| bucket.is_indexed())
-            {
+            if self.readable_bucket().is_some_and(|bucket| {
+                bucket.is_indexed() && bucket.reachability() == Reachability::Reachable
+            }) {
                 return None;
             }
             let delegate = self.context.find_bucket_delegate(&nar).await;
@@ -178,6 +178,12 @@ impl HolderLookup for ClusterHolders {
     }
 
     fn is_any_awaited(&self, nar: &AnnouncedNar, delegates: &BTreeSet<NodeId>) -> bool {
+        if let Some(bucket) = &self.bucket
+            && delegates.contains(&BUCKET)
+            && bucket.reachability() == Reachability::Awaited
+        {
+            return true;
+        }
         let mut nodes = self.finder.all_holders(&nar.nar);
         nodes.extend(delegates);
         self.context.is_any_awaited(&nodes)

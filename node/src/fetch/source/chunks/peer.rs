@@ -146,7 +146,6 @@ impl TransferPeer {
     pub(super) fn is_awaited(&self) -> bool {
         self.is_holder
             && self.have.is_none()
-            && self.tier != SourceTier::Origin
             && self.queried_at.elapsed() < WAIT_MAX
             && !self.has_stalled()
     }
@@ -192,7 +191,7 @@ impl TransferPeer {
     /// Returns whether Nix clients should keep waiting: the peer has chunks, and is sending bulk data for any download.
     pub(super) fn is_delivering(&self) -> bool {
         let is_sending = self.link.has_delivered_since(self.queried_at) && !self.has_stalled();
-        self.has_chunks() && !self.has_lost_chunk && (is_sending || self.tier == SourceTier::Origin)
+        self.has_chunks() && !self.has_lost_chunk && is_sending
     }
 
     fn has_chunks(&self) -> bool {

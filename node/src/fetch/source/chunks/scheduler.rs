@@ -12,6 +12,7 @@ use attic_p2p::peer_stats::DownloadUrgency;
 use attic_p2p::wire::{ChunkedNarId, RequestPriority};
 
 use crate::cluster::exchange::BanCause;
+use crate::cluster::exchange::bucket::BUCKET;
 use crate::cluster::exchange::link::{
     CallId, DataRequest, PendingCall, ReplyData, ReplyEnvelope, ReplySender,
 };
@@ -219,6 +220,18 @@ impl ChunkScheduler {
     }
 
     pub(super) fn step(&mut self, event: FetchEvent) {
+        // The exchange observes only the links of peers.
+        if let Some(link) = self
+            .context
+            .bucket
+            .as_ref()
+            .and_then(|bucket| bucket.link())
+        {
+            let progress = link.progress();
+            self.context
+                .exchange
+                .with_peers(|_, peers| peers.observe_link(BUCKET, progress));
+        }
         let mut events = VecDeque::from([event]);
         while let Some(event) = events.pop_front() {
             if !matches!(event, FetchEvent::Tick | FetchEvent::ReaderMoved { .. }) {

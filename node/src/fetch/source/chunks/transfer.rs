@@ -19,6 +19,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use crate::caches::announced_nar::AnnouncedNar;
 use crate::cluster::directory::events::EventSubscription;
 use crate::cluster::exchange::BanCause;
+use crate::cluster::exchange::bucket::BUCKET;
 use crate::cluster::exchange::link::{
     DataRequest, PendingCall, ReplyData, ReplyEnvelope, ReplySender, matches_entry,
 };
@@ -103,7 +104,7 @@ struct RunningChunkTransfer {
     has_wired_holder: bool,
     /// At most one task, which looks for a delegate to read the NAR from the bucket.
     delegate_search: JoinSet<Option<NodeId>>,
-    /// The delegates that were found. Their frames are counted as coming from the bucket.
+    /// The delegates that were found, and the bucket unless it lacks the NAR. Their frames count as the bucket's.
     delegates: BTreeSet<NodeId>,
     /// How often a delegate was queried again for the sections that it has.
     repeated_queries: u32,
@@ -526,6 +527,13 @@ impl RunningChunkTransfer {
             entry.or_insert_with(Instant::now);
         } else {
             self.stream_broke_at.remove(&node);
+        }
+        if node == BUCKET {
+            if matches!(response.body, ReplyData::Have(HeldSections::Nothing)) {
+                self.delegates.remove(&BUCKET);
+            } else {
+                self.delegates.insert(BUCKET);
+            }
         }
         let event = match (response.body, &mut peer.have) {
             // The scheduler would mistake a repeated reply for progress.

@@ -194,6 +194,9 @@ impl RunningChunkTransfer {
         }
         let request = DataRequest::Have(self.nar.object());
         if let Some(query) = self.context.send(node, request, &self.listener) {
+            if node == BUCKET {
+                self.delegates.insert(BUCKET);
+            }
             let link = self.context.exchange.links().link_to(node);
             self.peers
                 .insert(node, TransferPeer::new(tier, query, link));
