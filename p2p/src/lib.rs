@@ -91,6 +91,7 @@ pub mod record;
 mod relay_search;
 pub mod replica;
 pub mod request_queue;
+mod resumption; // Notices a start, a wake or a move to another network.
 pub mod segment;
 pub mod signed;
 pub mod time;

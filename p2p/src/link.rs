@@ -9,6 +9,7 @@
 //! what only the caller can observe with [`PeerLink::expect_reply`], [`PeerLink::measure`] and the `record_…` methods.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,6 +23,7 @@ use crate::link_speed::{LinkSpeed, TransferSample};
 use crate::peer_state::PeerHealth;
 use crate::progress::{LinkProgress, REQUEST_DEADLINE};
 use crate::request_queue::RequestLimiter;
+use crate::resumption::Resumption;
 
 pub use crate::peer_state::PROBE_INTERVAL;
 
@@ -34,7 +36,8 @@ pub enum Reachability {
     Reachable,
     /// It has been out of reach for less than [`OUTAGE_MAX`], and may well return.
     Awaited,
-    /// It has been out of reach for longer, or its last return has brought no data.
+    /// It has been out of reach for longer, its last return has brought no data, or it is not found after a start, a
+    /// wake or a move.
     GivenUp,
 }
 
@@ -57,6 +60,7 @@ pub struct LinkTable {
     by_node: Arc<Mutex<BTreeMap<NodeId, Arc<LinkState>>>>,
     /// When this process was last seen to run. It is `None` until the first [`LinkTable::tick`].
     running_at: Arc<Mutex<Option<Duration>>>,
+    resumption: Arc<Mutex<Resumption>>,
 }
 
 /// The link to one peer. Cheap to clone.
@@ -90,6 +94,7 @@ impl Default for LinkTable {
             epoch: Instant::now(),
             by_node: Arc::default(),
             running_at: Arc::default(),
+            resumption: Arc::default(),
         }
     }
 }
@@ -152,10 +157,20 @@ impl LinkTable {
         let now = self.now();
         let gap = now.saturating_sub(std::mem::replace(running_at, now));
         if gap >= PAUSE_MIN {
+            self.record_wake();
             for state in self.by_node.lock().values() {
                 state.peer.lock().discount_pause(gap);
             }
         }
+    }
+
+    pub(crate) fn record_wake(&self) {
+        self.resumption.lock().record_wake(self.now());
+    }
+
+    /// Takes the addresses that this machine has on networks now.
+    pub(crate) fn set_own_addresses(&self, addresses: impl Iterator<Item = IpAddr>) {
+        self.resumption.lock().set_addresses(self.now(), addresses);
     }
 
     /// The current time, on the clock that each [`LinkProgress`] uses.
@@ -215,11 +230,33 @@ impl PeerLink {
         let is_connected = self.peer().is_connected();
         if is_connected && outage < OUTAGE_MAX && !self.is_silent(UNREACHABLE_AFTER) {
             Reachability::Reachable
-        } else if self.has_failed_to_deliver() {
+        } else if self.has_failed_to_deliver()
+            || since.is_some_and(|since| self.is_left_behind(since))
+        {
             Reachability::GivenUp
         } else {
             Reachability::after(outage)
         }
+    }
+
+    /// Whether the peer has not been heard since this machine's start, wake or move, although there was time for that.
+    fn is_left_behind(&self, unanswered_since: Duration) -> bool {
+        let contact_at = self.peer().last_contact_at();
+        let resumption = self.links.resumption.lock();
+        let is_unheard = match contact_at {
+            Some(at) => at < resumption.at,
+            // The link to a member that is dialed on demand is forgotten between uses, so a late one proves nothing.
+            None => unanswered_since < resumption.at + OUTAGE_MAX,
+        };
+        is_unheard
+            && resumption.online_at.is_some_and(|online_at| {
+                self.links.now() >= online_at.max(unanswered_since) + FIRST_CONTACT_MAX
+            })
+    }
+
+    /// Records that a download which has begun waits for the peer. Its outage is then awaited in full.
+    pub fn record_interruption(&self) {
+        self.peer().interrupted_at = Some(self.links.now());
     }
 
     /// Whether a connection has opened a moment ago. That breaks the requests on the one that it replaces.
@@ -430,6 +467,8 @@ async fn reply_unless_stalled<T>(
 
 /// A connected peer is out of reach once it has owed a reply for this long, beyond the expected delay.
 const UNREACHABLE_AFTER: Duration = Duration::from_secs(2);
+/// The time to find a source after a start, a wake or a move, from when this machine has a network.
+const FIRST_CONTACT_MAX: Duration = Duration::from_secs(8);
 /// A shorter gap between two ticks may come from a busy machine.
 const PAUSE_MIN: Duration = Duration::from_secs(5);
 
@@ -516,6 +555,65 @@ mod tests {
         drop(request);
         run_for(&links, OUTAGE_MAX).await;
         assert_eq!(link.reachability(), Reachability::Reachable);
+    }
+
+    fn join_network(links: &LinkTable, number: u8) {
+        links.set_own_addresses([IpAddr::from([10, 0, number, 2])].into_iter());
+    }
+
+    /// Loses the connection to a peer, and returns the seconds for which it is then awaited.
+    async fn seconds_awaited(link: &PeerLink) -> u64 {
+        link.record_lost();
+        let lost_at = Instant::now();
+        while link.reachability() == Reachability::Awaited {
+            run_for(&link.links, Duration::from_secs(1)).await;
+        }
+        lost_at.elapsed().as_secs()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn after_a_start_a_peer_is_awaited_briefly_once_there_is_a_network() {
+        for (is_online, seconds) in [(true, 8), (false, 30)] {
+            let links = LinkTable::default();
+            if is_online {
+                join_network(&links, 1);
+            }
+            let link = links.link_to(NodeId::from_bytes([1; 32]));
+            assert_eq!(seconds_awaited(&link).await, seconds);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn after_a_wake_or_a_move_only_an_interruption_is_awaited_in_full() {
+        type Event = fn(&PeerLink);
+        let rows: [(Event, u64); 5] = [
+            (|_| {}, 30),
+            (|link| link.links.record_wake(), 8),
+            (|link| join_network(&link.links, 2), 8),
+            (
+                |link| {
+                    link.links.record_wake();
+                    link.record_connected();
+                },
+                30,
+            ),
+            (
+                |link| {
+                    join_network(&link.links, 2);
+                    link.record_interruption();
+                },
+                30,
+            ),
+        ];
+        for (event, seconds) in rows {
+            let links = LinkTable::default();
+            join_network(&links, 1);
+            let link = links.link_to(NodeId::from_bytes([1; 32]));
+            link.record_connected();
+            run_for(&links, PAUSE_MIN).await;
+            event(&link);
+            assert_eq!(seconds_awaited(&link).await, seconds);
+        }
     }
 
     #[tokio::test(start_paused = true)]

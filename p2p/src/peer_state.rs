@@ -20,6 +20,8 @@ pub(crate) struct PeerHealth {
     pub(crate) connected_at: Option<Duration>,
     /// When the peer last connected or sent anything.
     last_heard_at: Option<Duration>,
+    /// When a download that has begun last waited for the peer.
+    pub(crate) interrupted_at: Option<Duration>,
     /// When the peer last replied that a request must wait for its turn.
     pub(crate) busy_at: Option<Duration>,
     /// When a client last gave the peer up although it was heard. Any part of a NAR resets this.
@@ -157,6 +159,11 @@ impl PeerHealth {
                 Some(self.awaiting_since?.max(self.progress.last_progress_at()))
             }
         }
+    }
+
+    /// When the peer was last known to be within reach, or was treated so for the sake of a download.
+    pub(crate) fn last_contact_at(&self) -> Option<Duration> {
+        self.last_heard_at.max(self.interrupted_at)
     }
 
     /// A peer that was not heard during the wait has an ordinary outage, which ends when it returns.

@@ -382,6 +382,11 @@ impl DownloadTask {
             idle_time += PROBE_AFTER;
             source.probe();
             let senders = source.links();
+            if received > 0 && download.has_client() {
+                for link in &senders {
+                    link.record_interruption();
+                }
+            }
             let is_queued = download.state.borrow().is_queued;
             if is_queued || senders.iter().any(|link| link.has_worked_since(since)) {
                 download.progress.record();

@@ -22,7 +22,7 @@ use crate::bulk;
 use crate::dialer::{AddressOrigin, DialTarget};
 use crate::ids::NodeId;
 use crate::multiaddr::is_on_network;
-use crate::multiaddr::{is_circuit, without_peer_id};
+use crate::multiaddr::{is_circuit, socket_address, without_peer_id};
 use crate::network::behaviour::{Behaviour, BehaviourEvent};
 use crate::network::command::{NetworkCommand, OutboundControlRequest, ReplySender};
 use crate::network::error::{DialError, GossipPublishError};
@@ -412,6 +412,7 @@ impl<'a> SwarmTask<'a> {
         self.clocks = now;
         if wall_elapsed.saturating_sub(ran) > SLEEP_THRESHOLD {
             tracing::info!("the machine slept");
+            self.state.links.record_wake();
             self.on_network_change();
         }
         for node in self.state.take_expired_bans() {
@@ -508,6 +509,9 @@ impl<'a> SwarmTask<'a> {
         if has_network || self.state.has_network.is_some() {
             self.state.has_network = Some(has_network);
         }
+        let on_network = self.listen_addresses.iter().filter(|at| is_on_network(at));
+        let own_addresses = on_network.filter_map(socket_address).map(|at| at.ip());
+        self.state.links.set_own_addresses(own_addresses);
         let to_status =
             |(node, peer): (&NodeId, &PeerConnections)| peer.to_status(*node, self.mdns.sees(node));
         let peers = self.peers.iter().map(to_status);
