@@ -267,6 +267,9 @@ impl Client {
         if let Some(encoding) = call.content_encoding {
             request = request.header(CONTENT_ENCODING, encoding);
         }
+        if !call.may_be_held {
+            request = request.header("prefer", "wait=0");
+        }
         let exchange = async {
             let sent = request.send().await;
             let response = sent.map_err(|e| self.transport_error(call, e))?;
@@ -379,6 +382,8 @@ struct ApiRequest {
     content_encoding: Option<&'static str>,
     repeatable: bool,
     fails_fast: bool,
+    /// Whether the node may hold the request while a source of the file is out of reach.
+    may_be_held: bool,
     idle_timeout: Option<Duration>,
     /// The rest of the response is dropped once this many bytes have arrived.
     read_limit: Option<usize>,
@@ -397,6 +402,7 @@ impl ApiRequest {
             content_encoding: None,
             repeatable: true,
             fails_fast: false,
+            may_be_held: true,
             idle_timeout: Some(IDLE_TIMEOUT),
             read_limit: None,
             probe: None,

@@ -6,6 +6,7 @@
 //! Invariants that Nix depends on:
 //!
 //! - Object reads return 200, 206, 304, 416 or else 404 (also for store errors), as any other status can abort a build.
+//!   Only a node that stops or is too busy answers 503, so that Nix tries again.
 //! - Authorization precedes any lookup. A private cache gives an unauthorized reader the same bytes as a missing cache.
 //! - A refused write gets a one-line reason.
 
@@ -52,6 +53,7 @@ pub(crate) mod condition;
 mod connection;
 mod error;
 mod headers;
+mod hold;
 pub(crate) mod host;
 mod ingest;
 mod insight;
@@ -157,6 +159,7 @@ impl Service<Request<Incoming>> for ConnectionService {
             return Either::Left(ready(Ok(response.map(|body| body.with_guard(busy)))));
         }
         request.extensions_mut().insert(Arc::clone(&self.client));
+        request.extensions_mut().insert(Arc::clone(&self.activity));
         let endpoint = endpoint.clone();
         let activity = Arc::clone(&self.activity);
         Either::Right(Box::pin(async move {

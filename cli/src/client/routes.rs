@@ -236,9 +236,14 @@ impl Client {
         Ok(diagnosis.only_here)
     }
 
-    /// The narinfo as Nix gets it.
+    /// The narinfo as Nix gets it, but without waiting for an outage to end.
     pub(crate) async fn narinfo(&self, name: &CacheName, hash: &StorePathHash) -> Result<String> {
-        let body = self.object(name, &format!("{hash}.narinfo")).await?;
+        let call = ApiRequest {
+            prefix: "/",
+            may_be_held: false,
+            ..ApiRequest::new(Method::GET, &format!("{name}/{hash}.narinfo"))
+        };
+        let body = self.call(call).await?.body;
         Ok(String::from_utf8_lossy(&body).into_owned())
     }
 
@@ -251,7 +256,7 @@ impl Client {
         Ok(self.call(call).await?.body)
     }
 
-    /// Fetches the first bytes of a path's NAR, as Nix would. Tries once.
+    /// Fetches the first bytes of a path's NAR, as Nix would. Tries once, and waits for no outage.
     pub(crate) async fn probe_nar(&self, name: &CacheName, hash: &StorePathHash) -> Result<()> {
         let narinfo = self.narinfo(name, hash).await?;
         let Some(url) = narinfo.lines().find_map(|line| line.strip_prefix("URL: ")) else {
@@ -265,6 +270,7 @@ impl Client {
     pub(crate) async fn probe_object(&self, name: &CacheName, url: &str) -> Result<()> {
         let call = ApiRequest {
             prefix: "/",
+            may_be_held: false,
             read_limit: Some(4096),
             ..ApiRequest::new(Method::GET, &format!("{name}/{url}"))
         };

@@ -235,11 +235,18 @@ impl<'a> PathDiagnoser<'a> {
             && !self.dry_run
             && let Err(error) = self.client.probe_nar(&cache.name, path.hash()).await
         {
+            // The attempt may have shown the node that a holder is out of reach.
+            if let Err(diagnoses) = self.find_serving_cache(path).await? {
+                return Ok((Vec::new(), why_not_offered(path, &diagnoses, None)));
+            }
+            let mut from = served.from;
+            if !served.holders.is_empty() {
+                from = format!("{from} ({})", served.holders.join(", "));
+            }
             let title = format!(
-                "\"{}\" lists {}, but cannot fetch it from {}",
+                "\"{}\" lists {}, but cannot fetch it from {from}",
                 cache.name,
                 path.name(),
-                served.from
             );
             let hint = "Its source may have just gone offline: see `attic-node status` and `attic-node peers`. If not, push it again.";
             return Ok((Vec::new(), vec![Error.of(title, chain(&error), hint)]));
@@ -733,7 +740,7 @@ fn causes(what: &str, diagnoses: &[PathDiagnosis]) -> Vec<Problem> {
             ));
         } else if !diagnosis.silent_holders.is_empty() {
             found.push(Error.of(
-                format!("The members that have {what} are connected, but do not answer"),
+                format!("The members that have {what} do not answer, and may be away"),
                 diagnosis.silent_holders.join(", "),
                 "Wake one of them. If it is awake, a tunnel or VPN on the way may drop large packets: lower its MTU.",
             ));

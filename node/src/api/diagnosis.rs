@@ -105,6 +105,9 @@ pub struct ServedPath {
     /// because `nix copy --to` would skip them.
     #[serde(default)]
     pub is_in_own_store: bool,
+    /// The connected members that would send it from their caches.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub holders: Vec<String>,
     /// Its narinfo.
     pub info: PathInfo,
     /// The first two members that pushed it. Empty if that is unknown, or it was not pushed.
@@ -131,6 +134,7 @@ impl ServedPath {
             from: from.to_owned(),
             is_in_cache: false,
             is_in_own_store: false,
+            holders: Vec::new(),
             info,
             pushers: Vec::new(),
             was_pushed_here_first: false,

@@ -10,8 +10,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_p2p::ids::CacheId;
-use attic_store::{NarHash, StorePathHash};
+use attic_p2p::ids::{CacheId, NodeId};
+use attic_p2p::link::Reachability;
+use attic_store::{NarHash, StorePath, StorePathHash};
 use futures::future::{Either, select};
 use tokio::time::timeout;
 
@@ -19,6 +20,7 @@ use crate::api::diagnosis::MissReason;
 use crate::caches::Cache;
 use crate::caches::samples::SamplePaths;
 use crate::cluster::directory::view::DirectoryView;
+use crate::cluster::exchange::bucket::BUCKET;
 use crate::cluster::slot::ClusterSlot;
 use crate::fetch::download::Downloads;
 use crate::fetch::download::error::DownloadError;
@@ -26,7 +28,7 @@ use crate::fetch::download::handle::DownloadHandle;
 use crate::fetch::download::remote::RemoteNar;
 use crate::fetch::download::spec::{DownloadKey, DownloadPurpose, NarEncoding};
 use crate::fetch::resolve::delivery::PrefetchHandle;
-use crate::fetch::resolve::hold::{NAR_HOLD_MAX, until_out_of_reach};
+use crate::fetch::resolve::hold::{HeldRequests, NAR_HOLD_MAX, until_out_of_reach};
 use crate::fetch::source::bucket::BucketSource;
 use crate::fetch::source::nix_stores::NixStoreSource;
 use crate::fetch::source::own_store::OwnStoreSource;
@@ -61,9 +63,37 @@ pub(crate) struct ClusterSources {
     pub(crate) bucket: Arc<BucketSource>,
     pub(crate) nix_stores: Arc<NixStoreSource>,
     pub(crate) races: RaceSourceFinder,
+    pub(crate) held: HeldRequests,
 }
 
 impl ClusterSources {
+    /// Returns the sources that a request for a path or a NAR may be waiting for, and the path if it is announced.
+    pub(crate) async fn find_awaited(
+        &self,
+        cache: CacheId,
+        path: Option<StorePathHash>,
+        nar: Option<NarHash>,
+    ) -> (Vec<NodeId>, Option<StorePath>) {
+        let finder = &self.peers.finder;
+        let record = match (nar, path) {
+            (Some(nar), _) => finder.find_nar(cache, nar, path).await,
+            (None, Some(hash)) => finder.find_announced(cache, hash).await,
+            (None, None) => None,
+        };
+        let mut nodes = path.map_or_else(Vec::new, |hash| self.nix_stores.sharers(&hash));
+        if let Some(record) = &record {
+            nodes.extend(finder.candidates(&record.info.nar_hash));
+            nodes.extend(self.bucket.senders(record).await);
+        }
+        let context = &finder.context;
+        nodes.retain(|node| *node != context.me);
+        nodes
+            .retain(|node| *node == BUCKET || context.reachability(*node) != Reachability::GivenUp);
+        nodes.sort();
+        nodes.dedup();
+        (nodes, record.map(|record| record.info.path.clone()))
+    }
+
     /// Returns whether a member's Nix store would deliver a NAR sooner than the members that have it in their caches.
     fn is_store_faster(&self, cache: CacheId, path: &StorePathHash, nar: &NarHash) -> bool {
         let holders = self.peers.finder.holders(nar);

@@ -49,12 +49,6 @@ impl Body {
         Self::new(BodyContent::Bytes(None))
     }
 
-    /// Makes the server break the connection, so that the client repeats its request.
-    pub(crate) fn broken() -> Self {
-        let error = stream::once(async { Err(DownloadError::Cancelled.into()) });
-        Self::new(BodyContent::Nar(Box::pin(error), 1))
-    }
-
     /// Yields exactly `len` bytes, or an error that makes the server break the connection. Each block is counted under
     /// its origin. `fetch` adds a completed download to the node's statistics.
     pub(crate) fn nar(

@@ -28,6 +28,8 @@ pub(crate) struct ConnectionActivity {
     /// Whether the last request was refused, possibly while the client was still sending. Closing a socket with unread
     /// bytes sends a reset, which can destroy the response, so the shutdown then drains the socket first.
     is_refused: AtomicBool,
+    /// Whether a request waits for a source, so that the end of the client's input ends the connection.
+    is_held: AtomicBool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -62,6 +64,7 @@ impl ConnectionActivity {
             last_io_at: AtomicU64::new(now),
             blocked_since: AtomicU64::new(0),
             is_refused: AtomicBool::new(false),
+            is_held: AtomicBool::new(false),
         }
     }
 
@@ -71,6 +74,12 @@ impl ConnectionActivity {
         self.head_since.store(0, Ordering::Relaxed);
         self.is_refused.store(false, Ordering::Relaxed);
         RequestGuard(Arc::clone(self))
+    }
+
+    /// Marks the request in flight as held until the guard is dropped.
+    pub(crate) fn begin_hold(self: &Arc<Self>) -> HoldGuard {
+        self.is_held.store(true, Ordering::Relaxed);
+        HoldGuard(Arc::clone(self))
     }
 
     /// Records that a request with a body was refused, perhaps before its end.
@@ -142,8 +151,19 @@ impl Drop for RequestGuard {
     }
 }
 
+/// Has its connection watch for the client's departure until it is dropped.
+pub(crate) struct HoldGuard(Arc<ConnectionActivity>);
+
+impl Drop for HoldGuard {
+    fn drop(&mut self) {
+        self.0.is_held.store(false, Ordering::Relaxed);
+    }
+}
+
 pub(crate) struct TrackedStream<S> {
     stream: S,
+    /// The bytes that have arrived during a held request, and that the server has yet to read.
+    unread: Vec<u8>,
     activity: Arc<ConnectionActivity>,
     /// Set while draining the client after closing the write side.
     linger: Option<LingeringClose>,
@@ -153,6 +173,7 @@ impl<S> TrackedStream<S> {
     pub(crate) fn new(stream: S, activity: Arc<ConnectionActivity>) -> TrackedStream<S> {
         TrackedStream {
             stream,
+            unread: Vec::new(),
             activity,
             linger: None,
         }
@@ -166,6 +187,27 @@ impl<S> TrackedStream<S> {
     }
 }
 
+impl<S: AsyncRead + Unpin> TrackedStream<S> {
+    /// Fails if the client has closed the connection. One that has sent much ahead is no longer watched.
+    fn check_client(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
+        let mut bytes = [0; 512];
+        while self.unread.len() < UNREAD_LEN_MAX {
+            let mut buffer = ReadBuf::new(&mut bytes);
+            if Pin::new(&mut self.stream)
+                .poll_read(cx, &mut buffer)?
+                .is_pending()
+            {
+                break;
+            }
+            if buffer.filled().is_empty() {
+                return Err(io::ErrorKind::ConnectionAborted.into());
+            }
+            self.unread.extend_from_slice(buffer.filled());
+        }
+        Ok(())
+    }
+}
+
 impl<S: AsyncRead + Unpin> AsyncRead for TrackedStream<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
@@ -173,7 +215,13 @@ impl<S: AsyncRead + Unpin> AsyncRead for TrackedStream<S> {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
-        let read = Pin::new(&mut self.stream).poll_read(cx, buffer);
+        let read = if self.unread.is_empty() {
+            Pin::new(&mut self.stream).poll_read(cx, buffer)
+        } else {
+            let len = self.unread.len().min(buffer.remaining());
+            buffer.put_slice(self.unread.drain(..len).as_slice());
+            Poll::Ready(Ok(()))
+        };
         if buffer.filled().len() > before {
             self.activity.record_read();
         }
@@ -207,6 +255,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for TrackedStream<S> {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        // With half-closed connections allowed, hyper does not read while it waits for a response. But it flushes.
+        if self.activity.is_held.load(Ordering::Relaxed) {
+            self.check_client(cx)?;
+        }
         Pin::new(&mut self.stream).poll_flush(cx)
     }
 
@@ -222,6 +274,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for TrackedStream<S> {
         linger.poll(&mut this.stream, cx).map(Ok)
     }
 }
+
+const UNREAD_LEN_MAX: usize = 4096;
 
 #[cfg(test)]
 mod tests {

@@ -16,6 +16,7 @@ use std::time::Instant;
 
 use attic_store::narinfo::Compression;
 use attic_store::{FileHash, NarHash, PathInfo, Store, StoreError, StorePathHash};
+use futures::FutureExt;
 use hyper::header::{
     ACCEPT_RANGES, CACHE_CONTROL, CONTENT_LENGTH, CONTENT_RANGE, ETAG, HeaderValue, IF_RANGE, RANGE,
 };
@@ -36,6 +37,7 @@ use crate::http::client::{NixRequest, client_location};
 use crate::http::condition::{RangeSelection, select_range};
 use crate::http::error::not_found;
 use crate::http::headers::{NAR_TYPE, client_has_etag, etag, object_response};
+use crate::http::hold::{SourceRequest, node_stops, prefers_no_wait};
 use crate::http::recompress::recompressed_response;
 use crate::http::state::HttpServer;
 use crate::http::stored_nar::{MidResponseRepair, StoredNarReader, read_stored};
@@ -273,9 +275,29 @@ impl NarRequest<'_> {
         let resolver = &self.server.services.resolver;
         // This machine's Nix store may be a source too, but not for the local Nix, which asks only to repair that copy.
         let location = client_location(self.head);
-        let clock = ProgressClock::started();
+        let clock = Arc::new(ProgressClock::started());
         let search = NarSearch::new(resolver, &query, location, &clock, select);
-        let resolved = search.hold(prefetch).await;
+        let request = SourceRequest {
+            server: self.server,
+            head: self.head,
+            cache: self.cache,
+            path: self.path,
+            nar: Some(nar),
+            clock: &clock,
+        };
+        let search = if prefers_no_wait(self.head) {
+            search.try_once().boxed()
+        } else {
+            search.hold(prefetch).boxed()
+        };
+        let resolved = match request.accompany(search).await {
+            None => return Ok(node_stops()),
+            // The stop itself cancels downloads.
+            Some(Err(_) | Ok(ResolvedNar::Busy)) if resolver.downloads.is_closing() => {
+                return Ok(node_stops());
+            }
+            Some(resolved) => resolved,
+        };
         match resolved.map_err(Miss::reason)? {
             ResolvedNar::Remote((response, ..), None) => Ok(response),
             ResolvedNar::Remote((response, len, fetch), Some(reader)) => Ok(response

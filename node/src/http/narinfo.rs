@@ -16,6 +16,7 @@ use crate::api::diagnosis::MissReason;
 use crate::caches::Cache;
 use crate::caches::nar_file::{NarFileName, NarSuffix};
 use crate::caches::narinfo_memory::RenderedNarinfo;
+use crate::fetch::download::progress::ProgressClock;
 use crate::fetch::download::spec::DownloadSpec;
 use crate::fetch::resolve::hold::{NARINFO_HOLD_MAX, RETRY_EVERY};
 use crate::fetch::resolve::{ClientLocation, Miss};
@@ -23,6 +24,7 @@ use crate::http::body::Body;
 use crate::http::client::{NixRequest, client_location, supports_zstd};
 use crate::http::error::not_found;
 use crate::http::headers::revalidated_response;
+use crate::http::hold::{SourceRequest, node_stops, prefers_no_wait};
 use crate::http::state::HttpServer;
 use crate::http::target::{CacheObject, RequestTarget};
 use crate::http::{SocketKind, check_request};
@@ -75,17 +77,28 @@ pub(crate) async fn get(
                 Err(miss) => miss,
             };
             reason = miss.reason();
-            if !matches!(miss, Miss::NotYet(_)) {
+            if !matches!(miss, Miss::NotYet(_)) || prefers_no_wait(head) {
                 return None;
             }
-            // Nix would remember a 404, but after a broken connection it may reach this node's next process.
-            if server.services.resolver.downloads.is_closing() {
-                return Some(Response::new(Body::broken()));
-            }
             sleep(RETRY_EVERY).await;
+            if server.services.resolver.downloads.is_closing() {
+                return Some(node_stops());
+            }
         }
     };
-    if let Ok(Some(response)) = timeout(NARINFO_HOLD_MAX, hold).await {
+    let clock = Arc::new(ProgressClock::started());
+    let request = SourceRequest {
+        server,
+        head,
+        cache: &cache,
+        path: Some(hash),
+        nar: None,
+        clock: &clock,
+    };
+    let Some(outcome) = request.accompany(timeout(NARINFO_HOLD_MAX, hold)).await else {
+        return node_stops();
+    };
+    if let Ok(Some(response)) = outcome {
         return response;
     }
     server.local.metrics.narinfo_misses.inc();

@@ -33,6 +33,7 @@ use crate::cluster::requests::remote_signing::RemoteSigningState;
 use crate::cluster::start::{LogWritingComponents, StartReason, StartedCluster, start};
 use crate::cluster::tasks::ClusterTasks;
 use crate::fetch::download::table::COPIES_MAX;
+use crate::fetch::resolve::hold::HeldRequests;
 use crate::fetch::resolve::{ClusterSources, PathResolver};
 use crate::fetch::source::bucket::BucketSource;
 use crate::fetch::source::chunks::ChunkFetcher;
@@ -445,6 +446,7 @@ fn build_sources(
         view: context.view.clone(),
         peers: Arc::new(PeerSource { finder, paths }),
         bucket: bucket_source,
+        held: HeldRequests::default(),
         nix_stores,
     };
     (Arc::new(sources), progress)

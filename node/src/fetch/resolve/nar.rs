@@ -50,6 +50,8 @@ pub(crate) struct NarSearch<'a, F> {
     wait_until: Instant,
     /// Bounds the wait, however often the sources come and go, and however many downloads are begun.
     clock: &'a ProgressClock,
+    /// The time without progress after which a download is left, even though its source responds.
+    idle_max: Duration,
     /// The senders of the last download that brought no bytes.
     senders: Vec<PeerLink>,
     /// The downloads that have failed although their source responds. The peers and the bucket share one.
@@ -77,6 +79,7 @@ where
             choose_range,
             wait_until: Instant::now() + NAR_HOLD_MAX,
             clock,
+            idle_max: OUTAGE_MAX,
             senders: Vec::new(),
             failed: Vec::new(),
             interrupted: Vec::new(),
@@ -115,6 +118,12 @@ where
             }
             sleep(RETRY_EVERY).await;
         }
+    }
+
+    /// Gives each source one short try, for a client that does not want to wait for an outage to end.
+    pub(crate) async fn try_once(mut self) -> SearchResult<T> {
+        self.idle_max = TRY_IDLE_MAX;
+        self.search_once().await
     }
 
     /// Tries each source, then the public cache, and then peers whose announcement may not have arrived yet.
@@ -254,6 +263,7 @@ where
         range: Range<u64>,
     ) -> Result<RemoteNarReader, Miss> {
         let clock = self.clock;
+        let idle_max = self.idle_max;
         let senders = path.nar.links();
         let download = handle.download();
         // An upstream limits its own attempts. Their bytes must not count, since each may break off at the same place.
@@ -265,7 +275,7 @@ where
                 None
             }
         };
-        let is_overdue = || is_clocked && clock.idle_time() >= OUTAGE_MAX;
+        let is_overdue = || is_clocked && clock.idle_time() >= idle_max;
         let mut reader = DownloadReader::new(handle, self.query.encoding, range);
         let spec = path.nar.spec();
         let started = tokio::select! {
@@ -362,4 +372,5 @@ async fn find_unannounced(resolver: &PathResolver, query: &NarQuery) -> Result<R
     }
 }
 
+const TRY_IDLE_MAX: Duration = Duration::from_secs(10);
 const BUSY: Miss = Miss::NotYet(MissReason::Busy);

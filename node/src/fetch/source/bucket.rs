@@ -15,6 +15,7 @@
 
 use std::sync::Arc;
 
+use attic_p2p::ids::NodeId;
 use attic_p2p::link::Reachability;
 use attic_p2p::record::PathRecord;
 use attic_store::StorePathHash;
@@ -25,6 +26,7 @@ use crate::bucket::SharedBucket;
 use crate::caches::Cache;
 use crate::caches::announced_nar::AnnouncedNar;
 use crate::cluster::directory::provenance::is_publicly_signed;
+use crate::cluster::exchange::bucket::BUCKET;
 use crate::cluster::requests::finder::PathFinder;
 use crate::fetch::source::cluster_path::ClusterPathFetcher;
 use crate::fetch::source::miss::Miss;
@@ -62,6 +64,17 @@ impl PathSource for BucketSource {
 }
 
 impl BucketSource {
+    /// Returns who would send a path from the bucket: [`BUCKET`] if this node reads it, or else the delegates.
+    pub(crate) async fn senders(&self, record: &PathRecord) -> Vec<NodeId> {
+        if !self.is_durable(record).await {
+            Vec::new()
+        } else if self.bucket.is_some() {
+            vec![BUCKET]
+        } else {
+            self.finder.context.bucket_readers(record.cache)
+        }
+    }
+
     async fn check_deliverable(&self, cache: &Cache, record: &PathRecord) -> Result<(), Miss> {
         let context = &self.finder.context;
         let is_public = || is_publicly_signed(&context.local, cache, &record.info);

@@ -297,6 +297,11 @@ impl NixStoreSource {
         })
     }
 
+    /// Returns the members that are known to offer a path.
+    pub(crate) fn sharers(&self, hash: &StorePathHash) -> Vec<NodeId> {
+        self.confirmed_offer(hash).sharers
+    }
+
     fn confirmed_offer(&self, hash: &StorePathHash) -> ConfirmedOffer {
         let offer = self.offers.lock().find(hash, Instant::now()).cloned();
         offer.unwrap_or_default()

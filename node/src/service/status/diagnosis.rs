@@ -83,6 +83,13 @@ pub(crate) async fn diagnose(
         let first = served.pushers.first().map(|pusher| pusher.node);
         served.was_pushed_here_first = first == Some(services.local.identity().node_id());
     }
+    if origin == Some(Origin::Peer)
+        && let Some(served) = &mut served
+        && let Some(cluster) = services.cluster.get()
+    {
+        let holders = cluster.finder.holders(&served.info.nar_hash).into_iter();
+        served.holders = holders.map(|node| cluster.name_of(node)).collect();
+    }
     let mut diagnosis = PathDiagnosis {
         served,
         miss,

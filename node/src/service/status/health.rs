@@ -1,5 +1,8 @@
 //! Turns a node's status into the problems that `status` lists. This module does no I/O.
 
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
 use attic_store::CacheName;
 use attic_store::clock_offset::ClockOffset;
 
@@ -13,6 +16,7 @@ use crate::api::{
     ClusterStatus, GcStatus, NodeStatus, PeerState, PeerView, StoreUsage, UpstreamStatus,
 };
 use crate::config::ConfigError;
+use crate::fetch::resolve::hold::HeldRequest;
 use crate::service::state::join_state::JoinState;
 
 /// Runs the checks that need only these inputs. `overview.rs` calls the other functions of this file itself.
@@ -436,6 +440,35 @@ fn check_private_upstream(upstream: &UpstreamStatus) -> Option<Problem> {
     Some(Warning.of(title, detail, hint))
 }
 
+/// Says whom Nix waits for. The detail names only public paths, so that every user of this machine may see it.
+pub(crate) fn check_held_requests(requests: &[Arc<HeldRequest>]) -> Option<Problem> {
+    let seconds = requests
+        .iter()
+        .map(|request| request.seconds_left())
+        .max()?;
+    let sources: BTreeSet<&str> = requests
+        .iter()
+        .flat_map(|request| &request.sources)
+        .map(String::as_str)
+        .collect();
+    let sources: Vec<&str> = sources.into_iter().collect();
+    let mut detail = sources.join(", ");
+    if let Some(path) = requests
+        .iter()
+        .find_map(|request| request.public_path.as_ref())
+    {
+        detail = format!("{detail} (asked for {path})");
+    }
+    let title =
+        format!("{NIX_WAITS} for a source that sends nothing, for at most {seconds} s more");
+    let hint = "If it stays silent, Nix turns to its other caches, or builds the path.";
+    Some(Notice.of(title, detail, hint))
+}
+
+pub(crate) fn has_detail_for_guests(problem: &Problem) -> bool {
+    problem.title.starts_with(NIX_WAITS)
+}
+
 pub(crate) fn failing_worker(name: &str, cause: String) -> Problem {
     let hint = "See the node's log. The node keeps trying; report a panic as a bug.";
     Warning.of(format!("Background work fails: {name}"), cause, hint)
@@ -518,6 +551,7 @@ pub(crate) fn regex_like_problem(key: &str, pattern: &RegexLikePattern) -> Probl
     Warning.of(title, pattern.to_string(), hint)
 }
 
+const NIX_WAITS: &str = "Nix is waiting";
 /// A disk is nearly full below this many free bytes, or below a twentieth of the store's size.
 const FREE_MIN: u64 = 1 << 30;
 const LOST_NAMED_MAX: usize = 5;

@@ -130,6 +130,9 @@ pub(crate) async fn status_with_stalls(
         );
     }
     problems.extend(stalls.problems());
+    if let Some(sources) = services.resolver.cluster.get() {
+        problems.extend(health::check_held_requests(&sources.held.stalled()));
+    }
     problems.extend(services.blocking(|services| dropped_caches(services)).await);
     let unmet = services.blocking(|services| unmet_prerequisites(&services.local.config));
     problems.extend(unmet.await.into_iter().map(|unmet| unmet.problem));
@@ -281,7 +284,9 @@ pub(crate) fn cluster_summary(services: &Services) -> Option<ClusterStatus> {
 /// Removes the names and causes, which may be private, for a local user without a token.
 pub(crate) fn redact_for_guest(mut status: NodeStatus) -> NodeStatus {
     for problem in &mut status.problems {
-        problem.detail.clear();
+        if !health::has_detail_for_guests(problem) {
+            problem.detail.clear();
+        }
     }
     if let Some(cluster) = &mut status.cluster {
         cluster.renamed.clear();

@@ -5,7 +5,7 @@ use testnet::cluster::{ONE_COPY, ProcessCluster};
 use testnet::http::{Connection, Request};
 use testnet::nix::random_path;
 use testnet::node::TestNode;
-use testnet::program::until;
+use testnet::program::{soon, until};
 use testnet::sys::hash_part;
 
 use super::push_and_spread;
@@ -25,6 +25,8 @@ fn nix_is_held_until_the_holder_has_restarted_but_doctor_is_not() {
         connection.begin(&Request::head(&target)).unwrap();
         connection
     });
+    let impatient = Request::narinfo("main", &path).header("Prefer", "wait=0");
+    assert_eq!(cluster[1].send(impatient).status, 404);
     let diagnosis: PathDiagnosis = cluster[1].api_get(&format!("caches/main/diagnosis/{hash}"));
     assert_eq!(diagnosis.miss, Some(MissReason::HoldersUnreachable));
     let unknown = random_path("outage-unknown", 100);
@@ -37,6 +39,8 @@ fn nix_is_held_until_the_holder_has_restarted_but_doctor_is_not() {
     for mut connection in held_heads {
         assert_eq!(connection.read_response(true).unwrap().status, 200);
     }
+    let misses = cluster[1].metric("attic_node_misses_total{reason=\"holders-unreachable\"}");
+    assert_eq!(misses, Some(1.0));
 }
 
 #[test]
@@ -48,8 +52,48 @@ fn a_node_that_stops_has_nix_repeat_the_requests_that_it_holds() {
     until("the holder to be gone", || cluster[1].view().connected == 0);
     let [mut narinfo, mut nar] = begin_requests(&cluster[1], &path, &nar);
     assert!(cluster[1].stop().success());
-    assert!(narinfo.read_response(false).is_err());
+    assert_eq!(narinfo.read_response(false).unwrap().status, 503);
     assert_eq!(nar.read_response(false).unwrap().status, 503);
+}
+
+#[test]
+fn held_requests_are_explained_once_and_end_with_their_clients() {
+    let mut cluster = ProcessCluster::joined_with_config(2, ONE_COPY);
+    let path = push_and_spread(&cluster, 0, &[1], "outage-explained", 100_000);
+    let nar = cluster[1].nar_target(&path);
+    cluster[0].stop();
+    until("the holder to be gone", || cluster[1].view().connected == 0);
+    let held = begin_requests(&cluster[1], &path, &nar);
+    let find_notice = || {
+        let mut problems = cluster[1].status().problems.into_iter();
+        problems.find(|problem| problem.title.starts_with("Nix is waiting"))
+    };
+    let notice = soon("the wait to be shown", find_notice);
+    let hash = hash_part(&path);
+    let diagnosis: PathDiagnosis = cluster[1].api_get(&format!("caches/main/diagnosis/{hash}"));
+    assert!(
+        notice.detail.starts_with(&diagnosis.absent_holders[0]),
+        "{notice:?}"
+    );
+
+    for connection in &held {
+        connection.finish_sending();
+    }
+    for mut connection in held {
+        assert!(connection.read_response(false).is_err());
+    }
+    until("the notice to go", || find_notice().is_none());
+    assert_eq!(cluster[1].log().matches("Nix is waiting").count(), 1);
+}
+
+#[test]
+fn doctor_says_that_a_holder_which_has_just_fallen_asleep_does_not_answer() {
+    let cluster = ProcessCluster::joined_with_config(2, ONE_COPY);
+    let path = push_and_spread(&cluster, 0, &[1], "outage-doctor", 100_000);
+    cluster[0].freeze();
+    let outcome = cluster[1].run(&["doctor", &path]);
+    cluster[0].thaw();
+    outcome.fails().prints("do not answer, and may be away");
 }
 
 /// Requests a path's narinfo and NAR, each on a connection that the node has accepted.

@@ -1,0 +1,110 @@
+//! Accompanies a request that waits for a source: reports whom it waits for, and ends it when its client has gone or
+//! the node stops.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use attic_store::{NarHash, StorePathHash};
+use hyper::Response;
+use hyper::http::request::Parts;
+use tokio::time::sleep;
+
+use crate::api::ErrorKind;
+use crate::api::failure::Failure;
+use crate::caches::Cache;
+use crate::cluster::exchange::bucket::BUCKET;
+use crate::fetch::download::progress::ProgressClock;
+use crate::fetch::resolve::hold::{HeldRequest, REPORT_AFTER, RETRY_EVERY};
+use crate::http::body::Body;
+use crate::http::connection::ConnectionActivity;
+use crate::http::state::HttpServer;
+
+/// A request for a narinfo or a NAR that this node may have to get from a source.
+pub(super) struct SourceRequest<'a> {
+    pub(super) server: &'a HttpServer,
+    pub(super) head: &'a Parts,
+    pub(super) cache: &'a Cache,
+    pub(super) path: Option<StorePathHash>,
+    pub(super) nar: Option<NarHash>,
+    pub(super) clock: &'a Arc<ProgressClock>,
+}
+
+impl SourceRequest<'_> {
+    /// Waits for `search`. Returns `None` if the node stops first.
+    pub(super) async fn accompany<T>(&self, search: impl Future<Output = T>) -> Option<T> {
+        tokio::select! {
+            biased;
+            outcome = search => Some(outcome),
+            () = self.report_until_stop() => None,
+        }
+    }
+
+    async fn report_until_stop(&self) {
+        sleep(HELD_AFTER).await;
+        let connection = self.head.extensions.get::<Arc<ConnectionActivity>>();
+        let _held = connection.map(ConnectionActivity::begin_hold);
+        let mut report = None;
+        while !self.server.services.resolver.downloads.is_closing() {
+            if report.is_none() && self.clock.idle_time() >= REPORT_AFTER {
+                report = Some(self.report().await);
+            }
+            sleep(RETRY_EVERY).await;
+        }
+    }
+
+    /// Lists the request for `status` until the result is dropped. Of all that wait for the same sources, only the
+    /// first is logged. Returns `None` unless it waits for a member or the bucket.
+    async fn report(&self) -> Option<Arc<HeldRequest>> {
+        let services = &self.server.services;
+        let id = self.cache.settings.shared_as?;
+        let cluster = services.cluster.get()?;
+        let sources = services.resolver.cluster.get()?;
+        let (nodes, path) = sources.find_awaited(id, self.path, self.nar).await;
+        if nodes.is_empty() {
+            return None;
+        }
+        let names = nodes.into_iter().map(|node| {
+            if node == BUCKET {
+                "the bucket".to_owned()
+            } else {
+                cluster.name_of(node)
+            }
+        });
+        let public_path = if self.server.may_name_paths(self.cache) {
+            path.map(|path| path.to_string())
+        } else {
+            None
+        };
+        let request = Arc::new(HeldRequest {
+            sources: names.collect(),
+            public_path,
+            clock: Arc::clone(self.clock),
+        });
+        if sources.held.add(&request) {
+            tracing::info!(
+                sources = request.sources.join(", "),
+                path = request.public_path.as_deref(),
+                seconds_max = request.seconds_left(),
+                "Nix is waiting for a source that sends nothing"
+            );
+        }
+        Some(request)
+    }
+}
+
+/// Whether the client wants an answer without waiting for an outage to end, as `doctor` does.
+///
+/// **Source**: RFC 7240, section 4.3.
+pub(super) fn prefers_no_wait(head: &Parts) -> bool {
+    head.headers
+        .get("prefer")
+        .is_some_and(|value| value == "wait=0")
+}
+
+/// Nix would remember a 404. After a 503 it repeats its request, and may then reach this node's next process.
+pub(super) fn node_stops() -> Response<Body> {
+    Failure::new(ErrorKind::Busy, "the node is stopping").into_text()
+}
+
+/// An ordinary request is answered within this time, even if its client has closed its sending side or the node stops.
+const HELD_AFTER: Duration = Duration::from_secs(2);
