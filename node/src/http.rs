@@ -16,6 +16,7 @@ use std::sync::Arc;
 
 use axum::Router;
 use axum::extract::{Path, State};
+use axum::response::IntoResponse;
 use futures::future::{BoxFuture, Either};
 use hyper::body::Incoming;
 use hyper::header::{CACHE_CONTROL, CONNECTION, HOST, HeaderValue, TRANSFER_ENCODING, VIA};
@@ -251,9 +252,29 @@ async fn dispatch(
         Some(name) if name.is_empty() || RESERVED.contains(&name) => Route::Probe,
         _ => return handle_cache_request(&endpoint.server, request).await,
     };
+    if needs_started_cluster(request.method(), path)
+        && let Err(failure) = endpoint.server.services.cluster.require_started().await
+    {
+        let response = failure.into_response().map(Body::from_axum);
+        return (route, forbid_caching(response));
+    }
     let request = request.map(axum::body::Body::new);
     let Ok(response) = endpoint.routes.oneshot(request).await;
     (route, forbid_caching(response.map(Body::from_axum)))
+}
+
+/// Whether an API request would mistake a cache of the cluster for a local one while the node starts. Local caches are
+/// no exception, since the reply would tell a stranger which private caches exist.
+fn needs_started_cluster(method: &Method, path: &str) -> bool {
+    let is_read = matches!(*method, Method::GET | Method::HEAD);
+    let segments: Vec<&str> = path.split('/').collect();
+    match segments[..] {
+        // Nix's hooks call these, and must not delay a build.
+        ["", "_node", _, "builds" | "nix-store" | "queue", ..] => false,
+        ["", "_node", _, "caches", _, _, ..]
+        | ["", "_node", _, "bucket" | "cluster" | "peers" | "usage", ..] => true,
+        _ => !is_read,
+    }
 }
 
 /// Forbids caching. An API response depends on the caller's token, and a proxy may otherwise store it.
@@ -275,7 +296,10 @@ async fn handle_cache_request(
     match head.method {
         Method::GET | Method::HEAD => read(server, target, &head).await,
         Method::PUT => {
-            let outcome = upload::put(server, target, &head, body).await;
+            let outcome = match server.services.cluster.require_started().await {
+                Ok(()) => upload::put(server, target, &head, body).await,
+                Err(failure) => Err(failure),
+            };
             (Route::Upload, outcome.unwrap_or_else(Failure::into_text))
         }
         _ => {

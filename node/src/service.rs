@@ -273,7 +273,8 @@ impl Services {
         blocking(move || work(&services)).await
     }
 
-    /// Returns the cache with its cluster-wide id, and the cluster. Returns `None` for a local cache.
+    /// Returns the cache with its cluster-wide id, and the cluster. Returns `None` for a local cache, and for every
+    /// cache while the node starts. The HTTP server therefore holds commands back until then.
     fn as_shared(&self, cache: &Cache) -> Option<(SharedCache, Arc<Cluster>)> {
         let shared = self.local.caches.find_shared(&cache.settings.shared_as?)?;
         Some((shared, self.cluster.get()?))

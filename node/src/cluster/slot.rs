@@ -43,6 +43,16 @@ impl<T: Clone> ClusterSlot<T> {
         self.get()
     }
 
+    /// Waits like `get_once_started`, and fails if it is still unknown whether the node is in a cluster.
+    pub(crate) async fn require_started(&self) -> Result<(), Failure> {
+        self.get_once_started().await;
+        if self.is_starting() {
+            let message = "the node is still starting: try again in a moment";
+            return Err(Failure::new(ErrorKind::Busy, message));
+        }
+        Ok(())
+    }
+
     pub(crate) fn is_starting(&self) -> bool {
         self.starting_since().is_some()
     }
@@ -78,5 +88,5 @@ pub(crate) fn no_cluster_failure() -> Failure {
     Failure::new(ErrorKind::NoCluster, "this node is in no cluster")
 }
 
-/// After this time of a slow start, commands go on without the cluster, and lookups try the other sources.
+/// After this time of a slow start, commands are refused, and lookups try the other sources.
 const START_WAIT_MAX: Duration = Duration::from_secs(8);

@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use attic_store::StorePathHash;
-use hyper::StatusCode;
+use hyper::{Method, StatusCode};
+use serde_json::json;
 use tokio::time::timeout;
 
 use crate::cluster::slot::ClusterSlot;
@@ -38,6 +39,41 @@ async fn a_path_of_the_cluster_is_found_from_the_first_request_on() {
         two.get_narinfo(absent).await.status(),
         StatusCode::NOT_FOUND
     );
+}
+
+/// Regression: while the cluster was loading, these requests succeeded, and changed only this node's store.
+#[tokio::test(flavor = "multi_thread")]
+async fn commands_and_pushes_are_refused_until_the_cluster_has_started() {
+    let member = TestMember::start().await;
+    member.post("/cluster/init", json!({})).await;
+    let (hash, _) = member.publish("main", 1, noise("start", 1000)).await;
+    let cluster = member.cluster();
+    member.services.set_starting();
+
+    let removal = json!({ "paths": [hash], "force": false, "dry_run": false });
+    let narinfo = format!("/main/{hash}.narinfo");
+    let requests = [
+        (Method::POST, "/_node/v1/caches/main/remove"),
+        (Method::PUT, "/_node/v1/caches/main/pins/release"),
+        (Method::GET, "/_node/v1/caches/main/pins"),
+        (Method::DELETE, "/_node/v1/caches/main"),
+        (Method::POST, "/_node/v1/caches"),
+        (Method::GET, "/_node/v1/cluster"),
+        (Method::POST, "/_node/v1/push"),
+        (Method::DELETE, "/_api/v1/cache-config/main"),
+        (Method::PUT, narinfo.as_str()),
+    ];
+    for (method, target) in requests {
+        let reply = member.node.request(method, target).admin().send().await;
+        reply.expect_text(503, "still starting");
+    }
+    let status = member.node.api(Method::GET, "status");
+    status.send().await.expect(200);
+    assert!(member.is_here("main", &hash));
+
+    member.services.set_cluster(Some(cluster));
+    let reply = member.post("/caches/main/remove", removal).await;
+    assert_eq!(reply["shared"], true);
 }
 
 /// A node serves local paths while its cluster starts.

@@ -61,7 +61,7 @@ pub(crate) async fn restore(services: &Arc<Services>, text: &str) -> Result<Rest
     let backup: ClusterBackup = text.parse().map_err(|error| {
         Failure::bad_request(format!("this is no backup of a cluster: {error}"))
     })?;
-    let is_new = services.cluster.get_once_started().await.is_none();
+    let is_new = services.cluster.get().is_none();
     if is_new {
         join_with_backup(services, &backup).await?;
     }

@@ -38,8 +38,6 @@ pub(crate) async fn find_private(
     caller: Caller,
     query: PrivatePathsQuery,
 ) -> PrivatePathsReport {
-    // Until the cluster has started, the paths of other members are unknown.
-    services.cluster.get_once_started().await;
     let query = Arc::new(query);
     let mut reported = None;
     if let Some(cluster) = services.cluster.get() {
