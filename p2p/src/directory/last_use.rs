@@ -12,7 +12,7 @@ use crate::directory::{Directory, LastReadRow, RemovalRow};
 use crate::ids::CacheId;
 use crate::log::{LogError, LogStore};
 use crate::membership::time::UnixTime;
-use crate::record::{PathTag, Record, TouchRecord};
+use crate::record::{PathTag, Pin, Record, TouchRecord};
 
 impl Directory {
     /// The usage of up to `limit` published, unremoved paths after `after`, in order. Signatures are not checked.
@@ -68,13 +68,14 @@ impl Directory {
         UnixTime(last.map_or(0, |hour| (u64::from(hour) + 1) * HOUR))
     }
 
-    /// Whether a pin was withdrawn, so that it must not be announced again.
-    pub fn was_unpinned(&self, cache: CacheId, name: &str, path: &StorePathHash) -> bool {
-        let Some(config) = self.cache(cache) else {
+    /// Whether the logs remember that a pin was withdrawn after it was set, so that it must not be announced again.
+    pub fn was_unpinned(&self, pin: &Pin) -> bool {
+        let Some(config) = self.cache(pin.cache) else {
             return false;
         };
-        self.pins.iter().any(|((author, position), pin)| {
-            (pin.cache, pin.name.as_str(), pin.path.hash()) == (cache, name, path)
+        self.pins.iter().any(|((author, position), logged)| {
+            (logged.cache, &logged.name, &logged.path) == (pin.cache, &pin.name, &pin.path)
+                && logged.created_at >= pin.created_at
                 && self.is_removed(*author, *position, &config.genesis.name)
         })
     }

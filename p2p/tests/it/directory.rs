@@ -353,17 +353,20 @@ fn a_pin_counts_until_it_is_withdrawn_and_that_is_remembered() {
     let dot = one.next_dot();
     one.append(&[Record::Pin(pin.clone())]);
     let fold = |writers: &[&TestLogWriter]| fold(writers).directory;
-    let was_unpinned =
-        |directory: &Directory| directory.was_unpinned(CLUSTER.cache(), "release", &path_hash(7));
     let pinned = fold(&[&one, &two]);
     let pins = pinned.pins(CLUSTER.cache());
     assert_eq!(pins.len(), 1);
     assert_eq!((pins[0].dot, pins[0].pin), (dot, &pin));
-    assert!(!was_unpinned(&pinned));
+    assert!(!pinned.was_unpinned(&pin));
     two.append(&[Record::Unpin(vec![dot])]);
     let unpinned = fold(&[&one, &two]);
     assert!(unpinned.pins(CLUSTER.cache()).is_empty());
-    assert!(was_unpinned(&unpinned));
+    assert!(unpinned.was_unpinned(&pin));
+    let set_again = Pin {
+        created_at: UnixTime(6),
+        ..pin
+    };
+    assert!(!unpinned.was_unpinned(&set_again));
 }
 
 #[test]

@@ -129,6 +129,8 @@ impl PathPlanner {
     /// requests scans of the stored versions (`Store`) and the numbers of copies (`Copies`). A retry starts over.
     pub(crate) fn rejoin(&self, cache: &SharedCache) -> Result<(), LogChangeError> {
         let local = &self.context.local;
+        // This comes first, because a pin would bring back the paths that have expired without it.
+        self.retention.drop_withdrawn_pins(cache)?;
         let mut remaining = DeferredActions::new();
         for_each_page(local, cache, |rows| {
             let inspector = self.inspector(cache, PlanTrigger::Rejoin);

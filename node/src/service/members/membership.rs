@@ -22,6 +22,7 @@ use crate::cluster::membership::members::founder;
 use crate::cluster::network::names::host_name;
 use crate::cluster::paths::attachments::AttachmentTracker;
 use crate::cluster::paths::flush::announce_departure;
+use crate::cluster::paths::retention::pins::backdate_pins;
 use crate::cluster::replica::change_error::{LogChangeError, log_failure};
 use crate::cluster::replica::writer::HasLogWriter;
 use crate::cluster::start::StartReason;
@@ -179,6 +180,10 @@ pub(crate) async fn detach(services: &Arc<Services>, cluster: Arc<Cluster>) -> R
             let Some(id) = cache.settings.shared_as else {
                 continue;
             };
+            // Before a rejoin has finished, the time of the first departure still applies.
+            if cache.settings.left.is_none() {
+                log_failure(backdate_pins(&local.store, &cache.name));
+            }
             match files.owner_seed(&id)? {
                 Some(_) => caches.unshare(&cache.name, cluster.id)?,
                 None => caches.unshare_without_key(&cache.name, cluster.id)?,

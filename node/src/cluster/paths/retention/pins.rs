@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use attic_p2p::ids::{CacheId, NodeId, RecordId};
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::{Pin, Record};
-use attic_store::{CacheName, StoreError, StorePath, StorePathHash, record};
+use attic_store::{CacheName, Store, StoreError, StorePath, StorePathHash, record};
 use thiserror::Error;
 use tokio::runtime::Handle;
 
@@ -23,6 +23,7 @@ use crate::cluster::network::context::ClusterContext;
 use crate::cluster::paths::retention::PathRetention;
 use crate::cluster::replica::change_error::LogChangeError;
 use crate::cluster::replica::writer::PendingCommit;
+use crate::sys::clock::unix_now;
 
 impl PathRetention {
     /// Sets a pin cluster-wide. It withdraws the generations beyond `pin.keep`, and the one for the path `dropped`.
@@ -119,20 +120,23 @@ impl PathRetention {
         Some(pins.into_values().collect())
     }
 
+    /// Deletes the store's pins that the cluster has withdrawn since this node left it. The logs forget a withdrawal,
+    /// so this is every pin from before the departure that they lack.
+    pub(crate) fn drop_withdrawn_pins(&self, cache: &SharedCache) -> Result<(), StoreError> {
+        let left_at = cache.settings.left.and_then(|left| left.at);
+        for pin in self.unlogged_pins(cache)? {
+            if left_at.is_some_and(|at| pin.created_at < at) || self.was_unpinned(cache, &pin) {
+                self.local.store.unpin_generation(pin)?;
+            }
+        }
+        self.invalidate_path_sets();
+        Ok(())
+    }
+
     /// Announces local pins that never appeared in a log, because the cache was not shared when they were set.
     pub(crate) fn announce_pins(&self, cache: &SharedCache) -> Result<(), LogChangeError> {
-        let known = self.view.pins(cache.id);
-        let mut unannounced = self.local.store.pins(&cache.name)?;
-        unannounced.retain(|pin| {
-            let is_known = known
-                .iter()
-                .any(|(_, other)| other.name == pin.name && other.path == pin.path);
-            !is_known
-                && !self
-                    .view
-                    .directory()
-                    .was_unpinned(cache.id, &pin.name, pin.path.hash())
-        });
+        let mut unannounced = self.unlogged_pins(cache)?;
+        unannounced.retain(|pin| !self.was_unpinned(cache, pin));
         if unannounced.is_empty() || !self.writer.may_write(cache.id) {
             return Ok(());
         }
@@ -143,6 +147,37 @@ impl PathRetention {
         }
         Ok(commit.wait()?)
     }
+
+    fn unlogged_pins(&self, cache: &SharedCache) -> Result<Vec<record::Pin>, StoreError> {
+        let logged = self.view.pins(cache.id);
+        let mut pins = self.local.store.pins(&cache.name)?;
+        pins.retain(|pin| {
+            !logged
+                .iter()
+                .any(|(_, other)| other.name == pin.name && other.path == pin.path)
+        });
+        Ok(pins)
+    }
+
+    fn was_unpinned(&self, cache: &SharedCache, pin: &record::Pin) -> bool {
+        let pin = to_log_pin(cache.id, pin);
+        self.view.directory().was_unpinned(&pin)
+    }
+}
+
+/// Moves the times of a cache's pins into the past when this node leaves, so that the time of leaving separates them
+/// from later pins. They may be of this very second, or come from a member whose clock is ahead. Blocks on the disk.
+pub(crate) fn backdate_pins(store: &Store, cache: &CacheName) -> Result<(), StoreError> {
+    let mut pins = store.pins(cache)?;
+    let newest = pins.iter().map(|pin| pin.created_at).max().unwrap_or(0);
+    let excess = newest.saturating_add(1).saturating_sub(unix_now());
+    if excess == 0 {
+        return Ok(());
+    }
+    for pin in &mut pins {
+        pin.created_at = pin.created_at.saturating_sub(excess);
+    }
+    store.set_pins(cache, &pins)
 }
 
 /// Returns the peers that must receive a pin of `root` before it is effective: holders of the closure's non-local

@@ -174,13 +174,24 @@ fn leave_counts_the_paths_that_nobody_has_capacity_for() {
 }
 
 #[test]
-fn a_member_that_rejoins_after_the_logs_were_shortened_restores_no_removed_path() {
+fn a_member_that_rejoins_after_the_logs_were_shortened_restores_no_removed_path_or_pin() {
     let cluster = ProcessCluster::on_loopback(2, "").join_all();
     let mut seed = TestRng::for_test("copies-rejoin");
     let removed = SyntheticUpload::random(&mut seed, "removed", 1000);
     cluster[0].publish("main", &removed);
     wait_copies(&cluster, &[1], &removed.path(), 1);
+    let release = SyntheticUpload::random(&mut seed, "release", 1000);
+    cluster[0].publish("main", &release);
+    wait_copies(&cluster, &[1], &release.path(), 1);
+    let has_pin = |node: usize, name: &str| {
+        let pins = cluster[node].run_ok(&["pin", "list", "main"]);
+        pins.stdout.contains(name)
+    };
+    cluster[0].run_ok(&["pin", "add", "main", "dropped", &release.path()]);
+    until("the pin to spread", || has_pin(1, "dropped"));
     cluster[1].run_ok(&["leave", "--no-confirm"]);
+    cluster[1].run_ok(&["pin", "add", "main", "set-while-away", &release.path()]);
+    cluster[0].run_ok(&["pin", "rm", "main", "dropped"]);
     cluster[0].run_ok(&["quarantine", "main", &removed.path()]);
     let job: Vec<String> = (0..200)
         .map(|number| random_path(&format!("{}-{number}", "job".repeat(60)), 10))
@@ -197,8 +208,10 @@ fn a_member_that_rejoins_after_the_logs_were_shortened_restores_no_removed_path(
     until("its copy to go", || {
         !stores(&cluster[1], "main", &removed.path())
     });
+    until("its new pin to spread", || has_pin(0, "set-while-away"));
     for node in [0, 1] {
         assert_eq!(narinfo_status(&cluster[node], &removed.path()), 404);
+        assert!(!has_pin(node, "dropped"));
     }
 }
 
