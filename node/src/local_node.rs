@@ -6,12 +6,14 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use attic_p2p::identity::{Identity, IdentityError};
+use attic_p2p::ids::NodeId;
 use attic_store::bucket::Bucket;
 use attic_store::{Store, StoreError};
 use parking_lot::RwLock;
 use tokio::sync::Notify;
 
 use crate::api::StoreUsage;
+use crate::api::failure::Failure;
 use crate::bucket::prefixed::PrefixedBucket;
 use crate::caches::announce::ClusterPublishingSlot;
 use crate::caches::narinfo_memory::{NarinfoKey, NarinfoMemoryCache, RenderedNarinfo};
@@ -26,7 +28,7 @@ use crate::local_node::removals::RemovalLists;
 use crate::local_node::traffic::TrafficRecorder;
 use crate::metrics::Metrics;
 use crate::nix_store::LocalNixStore;
-use crate::sys::file::FileError;
+use crate::sys::file::{FileError, FileSecrecy, read_list, replace_file};
 use crate::sys::log::chain;
 
 pub(crate) mod attachments;
@@ -41,6 +43,8 @@ pub(crate) struct LocalNode {
     pub(crate) config: Config,
     pub(crate) data: DataDir,
     identity: RwLock<Identity>,
+    /// The ids that this node has given up of its own accord, newest first.
+    former_ids: RwLock<Vec<NodeId>>,
     pub(crate) store: Store,
     pub(crate) caches: Arc<CacheRegistry>,
     pub(crate) privacy: Arc<PrivacyChecker>,
@@ -74,14 +78,18 @@ impl LocalNode {
             cluster: ClusterPublishingSlot::default(),
         };
         let privacy = Arc::new(PrivacyChecker::new(&config.nix_store, publisher.clone()));
+        let data = DataDir::new(&config.data_dir);
+        let former_ids = read_list(&data.former_ids()).unwrap_or_default();
+        let former_ids = former_ids.lines().filter_map(|line| line.parse().ok());
         let local = Self {
-            traffic: TrafficRecorder::open(DataDir::new(&config.data_dir).traffic()),
-            removals: RemovalLists::new(DataDir::new(&config.data_dir).removed()),
-            data: DataDir::new(&config.data_dir),
+            traffic: TrafficRecorder::open(data.traffic()),
+            removals: RemovalLists::new(data.removed()),
+            data,
             nix_store: LocalNixStore::new(&config, Arc::clone(&privacy)),
             privacy,
             config,
             identity: RwLock::new(identity),
+            former_ids: RwLock::new(former_ids.collect()),
             store,
             caches,
             narinfos,
@@ -143,6 +151,24 @@ impl LocalNode {
         Ok(())
     }
 
+    /// Replaces an identity that is not compromised, so that its tokens stay valid on this node. Blocks on the disk.
+    pub(crate) fn retire_identity(&self) -> Result<(), Failure> {
+        let mut ids = self.former_ids.read().clone();
+        ids.insert(0, self.identity().node_id());
+        ids.truncate(FORMER_IDS_MAX);
+        let text: String = ids.iter().map(|id| format!("{id}\n")).collect();
+        replace_file(&self.data.former_ids(), &text, FileSecrecy::Public)
+            .map_err(Failure::internal)?;
+        *self.former_ids.write() = ids;
+        self.replace_identity(Identity::generate())
+            .map_err(Failure::internal)
+    }
+
+    /// Whether `node` is this node's id, or one that it has [retired](Self::retire_identity).
+    pub(crate) fn is_own_id(&self, node: NodeId) -> bool {
+        node == self.identity().node_id() || self.former_ids.read().contains(&node)
+    }
+
     /// Finds a narinfo in memory. That memory is cleared first if a path was evicted or a cache changed since.
     pub(crate) fn cached_narinfo(&self, key: &NarinfoKey) -> Option<Arc<RenderedNarinfo>> {
         self.narinfos
@@ -183,3 +209,6 @@ pub(crate) fn retention_period(local: &LocalNode, cache: &Cache) -> Option<Durat
     let default = local.config.gc.default_retention_period;
     cache.settings.retention(default)
 }
+
+/// A CI runner that keeps its data directory retires an id with each job.
+const FORMER_IDS_MAX: usize = 1024;

@@ -161,7 +161,7 @@ pub(crate) async fn show_admitted(ui: &Ui, client: &Client, reply: &JoinReply) {
         reply.name
     ));
     if reply.new_identity {
-        ui.note("The cluster had retired this node's id, so it has another id now");
+        ui.note("This node's earlier membership has ended, so it has another id now");
     }
     for cache in &reply.caches {
         if let Some(founded) = &cache.founded_as {

@@ -176,7 +176,7 @@ pub struct JoinReply {
     pub renamed: Vec<RenamedCache>,
     /// Empty local caches that a cluster cache replaced.
     pub dropped: Vec<CacheName>,
-    /// Whether the node has a new id because its old id was permanently revoked.
+    /// Whether the node has a new id because it has left the cluster under its old one, or that was revoked.
     #[serde(default, skip_serializing_if = "is_default")]
     pub new_identity: bool,
     /// Whether the first sync has stalled. The node keeps trying, and has none of the cluster's caches until it ends.

@@ -23,7 +23,7 @@
 //! ```
 //!
 //! A node that leaves keeps the owner keys and read keys of its own caches in `left/<cluster id>/owners` and `readers`,
-//! and restores them when it rejoins.
+//! and restores them when it rejoins. `left/<cluster id>.id-kept-until` tells how long it may rejoin under its id.
 //!
 //! Small files hold one line of base64 each. The certificate is written last and removed first: a
 //! crash in between leaves a node that is in no cluster.
@@ -198,6 +198,30 @@ impl ClusterFiles {
         let saved = self.saved_after_leaving(cluster);
         saved.copy_owned_keys(self)?;
         remove_dir(&saved.dir)
+    }
+
+    pub(crate) fn has_saved_keys(&self, cluster: ClusterId) -> bool {
+        self.saved_after_leaving(cluster).path(OWNERS).exists()
+    }
+
+    /// Saves the Unix time until which this node may join `cluster` under its present id.
+    pub(crate) fn keep_id_until(&self, cluster: ClusterId, until: u64) -> Result<()> {
+        make_dir(&self.left_dir)?;
+        let file = self.id_kept_until_file(cluster);
+        Ok(replace_file(
+            &file,
+            &format!("{until}\n"),
+            FileSecrecy::Public,
+        )?)
+    }
+
+    pub(crate) fn id_kept_until(&self, cluster: ClusterId) -> Option<u64> {
+        let text = read_file(&self.id_kept_until_file(cluster)).ok()?;
+        text.trim().parse().ok()
+    }
+
+    fn id_kept_until_file(&self, cluster: ClusterId) -> PathBuf {
+        self.left_dir.join(format!("{cluster}.id-kept-until"))
     }
 
     fn copy_owned_keys(&self, to: &Self) -> Result<()> {

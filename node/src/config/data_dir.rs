@@ -3,6 +3,7 @@
 //! ```text
 //! admin-token         text, 0600: authorizes every operation
 //! identity.key        the node's key, 0600
+//! former-ids          text: the ids that the node gave up to rejoin a cluster; their tokens stay valid here
 //! lock                held while a process uses the directory
 //! address             text: the TCP address of the running node
 //! node.sock           unix socket
@@ -132,6 +133,10 @@ impl DataDir {
 
     pub fn identity(&self) -> PathBuf {
         self.root.join("identity.key")
+    }
+
+    pub(crate) fn former_ids(&self) -> PathBuf {
+        self.root.join("former-ids")
     }
 
     /// File that names the running node's TCP address.

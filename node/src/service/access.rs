@@ -59,10 +59,9 @@ impl Services {
         *self.refused_reads.lock().entry(cache.clone()).or_default() += 1;
     }
 
-    fn other_issuers(&self, token: &AuthToken) -> impl Iterator<Item = NodeId> + use<> {
-        let me = self.local.identity().node_id();
+    fn other_issuers(&self, token: &AuthToken) -> impl Iterator<Item = NodeId> {
         token.issuers().filter_map(move |issuer| match issuer {
-            TokenIssuer::Node(node) if node != me => Some(node),
+            TokenIssuer::Node(node) if !self.local.is_own_id(node) => Some(node),
             TokenIssuer::Node(_) | TokenIssuer::Configured(_) => None,
         })
     }

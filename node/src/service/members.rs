@@ -8,6 +8,7 @@ pub(crate) mod backup;
 pub(crate) mod cache_names;
 pub(crate) mod declared_config;
 pub(crate) mod first_sync;
+mod former_id;
 pub(crate) mod joining;
 pub(crate) mod membership;
 pub(crate) mod peer_requests;

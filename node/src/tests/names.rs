@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use crate::api::{CachePatch, JoinReply};
 use crate::caches::CacheRegistry;
 use crate::config::data_dir::DataDir;
-use crate::tests::member::TestMember;
+use crate::tests::member::{TestMember, founder_reader_outsider};
 use crate::tests::world::{noise, until};
 
 impl TestMember {
@@ -248,4 +248,50 @@ async fn a_cache_made_private_before_rejoining_stays_local() {
     assert!(reply.renamed.is_empty(), "{reply:?}");
     assert_eq!(two.names(), names);
     assert_eq!(two.cache_id("own"), id);
+}
+
+/// Regression: a member that had missed the dropping of a log admitted its id, and the new records were dropped too.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_returns_under_its_id_only_if_its_log_stays() {
+    for (owns_cache, is_departure_saved) in
+        [(false, true), (false, false), (true, true), (true, false)]
+    {
+        let one = TestMember::start().await;
+        let two = TestMember::start().await;
+        one.let_in(&two).await;
+        if owns_cache {
+            two.create("own", json!({ "public": true })).await;
+        }
+        let id = two.id();
+        two.post("/cluster/leave", json!({})).await;
+        if !is_departure_saved {
+            let name = format!("left/{}.id-kept-until", one.cluster().id);
+            std::fs::remove_file(two.node.data_dir().join(name)).unwrap();
+        }
+        let reply = one.let_in(&two).await;
+        assert_eq!(two.id() == id, owns_cache, "saved: {is_departure_saved}");
+        assert_eq!(reply.new_identity, !owns_cache);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_returning_node_changes_no_private_cache_before_it_has_the_key() {
+    let ([founder, reader, other], _) = founder_reader_outsider().await;
+    let has_records = || other.cluster().view.count_unopened_caches() == 1;
+    until("the other member has the cache's records", has_records).await;
+    let terms = json!({
+        "role": "member", "read": ["*"], "write": ["*"], "expires_seconds": 600, "uses": null,
+    });
+    let ticket = founder.post("/cluster/invites", terms).await;
+    reader.post("/cluster/leave", json!({})).await;
+    founder.stop().await;
+    reader.post("/cluster/join", ticket).await;
+    let hash = StorePathHash::from_bytes([1; 20]);
+    let remove = json!({ "paths": [hash], "force": false, "dry_run": false });
+    let refused = reader.try_post("/caches/vault/remove", remove).await;
+    assert!(
+        refused
+            .unwrap_err()
+            .contains("does not have vault back yet")
+    );
 }

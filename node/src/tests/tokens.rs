@@ -127,6 +127,20 @@ async fn tokens_of_a_node_that_left_count_no_more() {
     assert_eq!(rights(&leaver, &token, "main"), Rights::ALL, "at home");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn tokens_stay_valid_at_home_when_a_node_returns_under_a_new_id() {
+    let founder = TestMember::start().await;
+    let member = TestMember::start().await;
+    founder.admit(&member, "*", &["main"]).await;
+    let token = member.issue("ci").await;
+    let old_id = member.id();
+    member.post("/cluster/leave", json!({})).await;
+    founder.admit(&member, "*", &["main"]).await;
+    assert_ne!(member.id(), old_id);
+    let member = member.restart().await;
+    assert_eq!(rights(&member, &token, "main"), Rights::ALL);
+}
+
 /// Regression: a member without read access was listed as not responding.
 #[tokio::test(flavor = "multi_thread")]
 async fn pushed_by_queries_the_readers_of_a_cache() {

@@ -351,6 +351,7 @@ pub(crate) fn require_write_access(
     cache: &Cache,
 ) -> Result<Option<(SharedCache, Arc<Cluster>)>, Failure> {
     let Some((shared, cluster)) = services.as_shared(cache) else {
+        refuse_while_returning(services, cache)?;
         return Ok(None);
     };
     if cluster.view.may_write(cluster.context.me, shared.id) {
@@ -371,4 +372,27 @@ pub(crate) fn require_write_access(
         cluster.context.me
     );
     Err(Failure::new(ErrorKind::Forbidden, message))
+}
+
+/// Refuses to change a cache that is local only until this node, which has joined its cluster again, has the logs and
+/// the cache's read key. The cluster's state would then replace the change.
+fn refuse_while_returning(services: &Services, cache: &Cache) -> Result<(), Failure> {
+    let (Some(left), Some(cluster)) = (cache.settings.left, services.cluster.get()) else {
+        return Ok(());
+    };
+    let name = &cache.name;
+    let certificate = cluster.members.effective_certificate();
+    let may_read = certificate.is_some_and(|own| own.scopes.may_read(name, cache.settings.public));
+    if left.cluster != cluster.id || !may_read {
+        return Ok(());
+    }
+    let undecrypted = cluster.view.directory().undecrypted_caches();
+    if cluster.is_joining() || undecrypted.contains(&left.cache) {
+        let message = format!(
+            "this node has joined its cluster again, but does not have {name} back yet: try again \
+             when an administrator is connected"
+        );
+        return Err(Failure::new(ErrorKind::Conflict, message));
+    }
+    Ok(())
 }

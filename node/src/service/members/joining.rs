@@ -25,6 +25,7 @@ use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::service::errors::ticket_failure;
 use crate::service::members::first_sync;
+use crate::service::members::former_id::renew_id;
 use crate::service::members::membership::start;
 use crate::service::state::join_state::CacheNameChanges;
 use crate::sys::log::chain;
@@ -153,6 +154,12 @@ pub(crate) async fn enter(
         return Err(Failure::new(ErrorKind::InCluster, message));
     }
     let files = ClusterFiles::new(&services.local.data);
+    let cluster_id = ticket.genesis().cluster_id();
+    // The lock moves along, so that no other join reads the id meanwhile if this future is dropped.
+    let renewing =
+        services.blocking(move |services| (renew_id(&services.local, cluster_id), membership));
+    let (renewed, membership) = renewing.await;
+    let is_renewed = renewed?;
     let mut identity = services.local.identity();
     let mut admitted = get_admitted(services, &identity, ticket, wait).await;
     let is_revoked = matches!(
@@ -184,7 +191,7 @@ pub(crate) async fn enter(
                 files.mark_temporary()?;
             }
             // If this node was a member before, it gets back the keys of the caches that it owned.
-            files.restore_owned_keys(credentials.genesis.cluster_id())?;
+            files.restore_owned_keys(cluster_id)?;
             Ok((credentials, StartReason::Joining(addresses)))
         });
         let (credentials, reason) = stored.await?;
@@ -193,7 +200,7 @@ pub(crate) async fn enter(
     Ok(JoinedCluster {
         cluster: joined(starting.await)?,
         admitted_by,
-        new_identity: is_revoked,
+        new_identity: is_renewed || is_revoked,
     })
 }
 

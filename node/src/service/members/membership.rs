@@ -34,6 +34,7 @@ use crate::local_node::attachments::LOGS;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::service::errors::try_blocking;
+use crate::service::members::former_id::{FOR_GOOD, id_kept_until};
 use crate::service::members::reactor::react;
 use crate::service::members::{admins, first_sync, ticket_withdrawals};
 use crate::service::status::overview::is_shut_out;
@@ -176,6 +177,7 @@ pub(crate) async fn detach(services: &Arc<Services>, cluster: Arc<Cluster>) -> R
         let files = ClusterFiles::new(&local.data);
         let caches = &local.caches;
         files.save_owned_keys(cluster.id)?;
+        files.keep_id_until(cluster.id, id_kept_until(&cluster))?;
         for cache in caches.snapshot().values() {
             let Some(id) = cache.settings.shared_as else {
                 continue;
@@ -193,6 +195,7 @@ pub(crate) async fn detach(services: &Arc<Services>, cluster: Arc<Cluster>) -> R
         if is_id_shared {
             let replaced = local.replace_identity(Identity::generate());
             replaced.map_err(Failure::internal)?;
+            files.keep_id_until(cluster.id, FOR_GOOD)?;
         }
         Ok(())
     });

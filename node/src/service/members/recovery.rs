@@ -33,6 +33,7 @@ use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::service::errors::try_blocking;
 use crate::service::members::cache_names::adopt_caches;
+use crate::service::members::former_id::renew_id;
 use crate::service::members::membership::{require_no_cluster, start};
 use crate::service::state::join_state::CacheNameChanges;
 use crate::service::state::progress::ProgressStep;
@@ -60,6 +61,9 @@ pub(crate) async fn rebuild(
     } = read_journals(&bucket, &genesis, step).await?;
     let _step = progress.begin("Restoring the logs and indexing the packs");
     let files = ClusterFiles::new(&services.local.data);
+    services
+        .blocking(move |services| renew_id(&services.local, id))
+        .await?;
     let identity = services.local.identity();
     let credentials = founder(&identity, genesis, key.clone());
     // The node is in no cluster until `save_as_founder`, so a rebuild that fails before that can be run again.

@@ -151,7 +151,7 @@ fn a_node_that_leaves_keeps_what_it_has() {
 }
 
 /// A node announces that it leaves. It is listed as left until its certificate expires, and counts
-/// as a member again if it rejoins.
+/// as a member again, under a new id, if it rejoins.
 #[test]
 fn a_departed_node_is_listed_as_left_and_not_counted() {
     let mut cluster = ProcessCluster::joined(3);
@@ -187,14 +187,15 @@ fn a_departed_node_is_listed_as_left_and_not_counted() {
     is_left(&cluster, 1);
 
     cluster.admit(2, &["--write", "*"]);
-    assert_eq!(cluster[2].id(), id, "its id is unchanged");
+    let new_id = cluster[2].id();
+    assert_ne!(new_id, id);
     cluster.wait_connected(&[0, 1, 2]);
     for node in 0..3 {
         until("three members", || cluster[node].view().members == 3);
     }
     cluster[2].kill();
     soon("the one that came back to be away", || {
-        let peer = cluster.peer(0, &id)?;
+        let peer = cluster.peer(0, &new_id)?;
         matches!(peer.state, PeerState::Away { .. }).then_some(())
     });
 }

@@ -55,7 +55,7 @@ fn a_revoked_node_gets_nothing_and_is_ignored() {
     wait_all_return(&cluster, &[3], &had, 200);
     cluster[3].run_ok(&["leave", "--no-confirm"]);
     cluster.join(3, &ticket).exits_with(1).prints("withdrawn");
-    assert_eq!(cluster[3].id(), id);
+    assert!(cluster[3].status().cluster.is_none());
     assert_eq!(narinfo_status(&cluster[3], &later), 404);
     cluster.wait_connected(&[0, 1, 2]);
 }

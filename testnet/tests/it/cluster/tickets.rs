@@ -101,10 +101,12 @@ fn each_kind_of_bad_ticket_has_its_own_message() {
 /// A node may reuse its ticket, because the first response may have been lost.
 #[test]
 fn a_ticket_is_not_used_up_by_the_same_node_twice() {
-    let cluster = ProcessCluster::new(2);
+    let mut cluster = ProcessCluster::new(2);
     let ticket = cluster.invite(0, &["--uses", "1"]);
     cluster.join(1, &ticket).succeeds();
-    cluster[1].run_ok(&["leave", "--no-confirm"]);
+    cluster[1].stop();
+    fs::remove_dir_all(cluster[1].data_dir().join("cluster")).unwrap();
+    cluster[1].start_again();
     cluster.join(1, &ticket).succeeds();
     cluster.wait_connected(&[0, 1]);
 }
