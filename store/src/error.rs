@@ -128,6 +128,8 @@ impl From<sled::Error> for StoreError {
                 cap: None,
                 source: Some(source),
             },
+            // The index was halted, nearly always because of a full disk. It is reopened as soon as there is space.
+            sled::Error::FailPoint => Self::no_space("write index".to_owned(), None),
             error => Self::Index(error),
         }
     }

@@ -7,6 +7,7 @@
 //! is [marked](StoreIndex::mark_applied) after its rows are applied, so recovery can skip every marked pack.
 
 mod families; // Lists the newest versions of each package.
+mod halt; // Ends the waits for a write that has failed.
 mod keys;
 mod panics; // Turns sled's panics into errors.
 mod reserve; // Preallocates disk space for sled.
@@ -38,6 +39,7 @@ use crate::store_path::{StorePath, StorePathHash};
 
 pub use families::FAMILY_NAR_LEN_MIN;
 use families::{DeltaBaseScanState, FamilyTable};
+use halt::{flush_or_halt, halt};
 use panics::catch_panic;
 use reserve::IndexDiskReserve;
 use seal::{IndexChecksumStatus, IndexSealGuard};
@@ -146,7 +148,7 @@ pub(crate) struct StoreIndex {
 impl Drop for StoreIndex {
     fn drop(&mut self) {
         // Summaries are saved when they are dropped, so they are discarded if the rows behind them may not be on disk.
-        if !self.is_writable() || self.db.flush().is_err() {
+        if !self.is_writable() || self.flush().is_err() {
             self.summaries.by_cache.lock().clear();
         }
     }
@@ -243,12 +245,20 @@ impl StoreIndex {
 
     /// Makes everything applied so far durable.
     pub(crate) fn flush(&self) -> Result<()> {
-        self.db.flush()?;
-        Ok(())
+        Ok(flush_or_halt(&self.db, FLUSH_TIMEOUT)?)
     }
 
     /// Applies a row, unless a later one for its key was applied before.
     pub(crate) fn apply(&self, row: &MetadataRow) -> Result<()> {
+        let outcome = self.write_row(row);
+        // Rows can make a page large, and sled does not record that the write of such a page has failed.
+        if let Err(StoreError::NoSpace { .. } | StoreError::Index(sled::Error::Io(_))) = &outcome {
+            halt(&self.db);
+        }
+        outcome
+    }
+
+    fn write_row(&self, row: &MetadataRow) -> Result<()> {
         let seq = row.seq;
         match &row.change {
             MetadataChange::Path(path) => self.put_path(path, seq),
@@ -956,6 +966,8 @@ const IN_USE_PAUSE: Duration = Duration::from_millis(10);
 const CACHE_BYTES: u64 = 32 << 20;
 /// Rows that were not flushed are replayed from their pack, so this only bounds that work.
 const FLUSH_EVERY_MS: u64 = 5000;
+/// A flush writes a few megabytes at most, so one that takes this long is stuck. A wrong guess only reopens the index.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(20);
 /// Paths counted per lock acquisition.
 const COUNT_BATCH_LEN: usize = 256;
 /// Paths that are read in one step for the table of families. A search waits for one step at most.

@@ -164,7 +164,9 @@ impl Store {
     /// for [`Store::family`], and repairs and merges the locator's files. After an error, the next step does the rest.
     pub fn maintain(&self) -> Result<bool> {
         self.inner.timeline.check();
-        self.inner.writable_index()?.reserve_space(0)?;
+        // A flush reveals a stuck index, which the next step then reopens.
+        self.inner.writable_index()?.flush()?;
+        self.inner.index()?.reserve_space(0)?;
         self.inner.emergency_space.grow();
         self.inner.flush_access_times(ACCESS_TIME_GRANULARITY)?;
         self.inner.measure_size();

@@ -139,7 +139,9 @@ mod tests {
         assert!(is_damage(&error(ErrorKind::UnexpectedEof)));
     }
     use crate::cache_name::CacheName;
-    use crate::record::{MetadataChange, MetadataRow, Pin};
+    use crate::collect::CollectionOptions;
+    use crate::hash::ChunkId;
+    use crate::record::{BlobRow, MetadataChange, MetadataRow, Pin};
     use crate::store::Store;
     use crate::store::options::StoreOptions;
 
@@ -165,22 +167,57 @@ mod tests {
         setrlimit(Resource::Fsize, Rlimit { current, maximum }).expect("sets the limit");
     }
 
+    /// The limit is process-wide, so a test repeats itself in a child process that ignores SIGXFSZ. Returns `false` in
+    /// that child.
+    fn has_passed_in_child(test: &str) -> bool {
+        const INSIDE: &str = "ATTIC_NODE_TEST_FULL";
+        if env::var_os(INSIDE).is_some() {
+            return false;
+        }
+        let mut alone = Command::new("sh");
+        alone.args(["-c", "trap '' XFSZ; exec \"$0\" \"$1\""]);
+        alone.arg(env::current_exe().expect("a program")).arg(test);
+        let output = alone.env(INSIDE, "1").output().expect("runs");
+        let text = String::from_utf8_lossy(&output.stdout);
+        assert!(
+            output.status.success() && text.contains("1 passed"),
+            "{text}"
+        );
+        true
+    }
+
+    /// sled recorded no error when the file of a large page did not fit, and every later flush waited for ever.
+    #[test]
+    fn a_large_row_that_does_not_fit_blocks_neither_collection_nor_closing() {
+        if has_passed_in_child("a_large_row_that_does_not_fit") {
+            return;
+        }
+        let dir = tempfile::tempdir().expect("a folder");
+        let store = Store::open(dir.path(), StoreOptions::default()).expect("opens");
+        store.pin(pin(0)).expect("pins");
+        let change = MetadataChange::Blob(BlobRow {
+            cache: cache(),
+            key: "large".to_owned(),
+            len: 0,
+            chunks: vec![ChunkId::of(b"chunk"); 100_000],
+        });
+        let index = store.inner.index().expect("open");
+        limit_files(Some(2 << 20));
+        let applied = index.apply(&MetadataRow { seq: 1, change });
+        limit_files(None);
+        assert!(matches!(applied, Err(StoreError::NoSpace { .. })));
+        assert!(!index.is_writable());
+        drop(index);
+        let options = CollectionOptions::default();
+        store.collect(&options).expect("there is space again");
+        assert_eq!(store.pins(&cache()).expect("reads"), [pin(0)]);
+        store.close().expect("closes");
+    }
+
     /// sled refuses all writes after one fails, so on btrfs a full disk used to require a restart.
     #[test]
     fn after_a_write_of_the_index_failed_it_is_opened_again_without_a_restart() {
-        const INSIDE: &str = "ATTIC_NODE_TEST_FULL";
-        if env::var_os(INSIDE).is_none() {
-            // The limit is process-wide, so use a child process that ignores SIGXFSZ.
-            let name = "after_a_write_of_the_index_failed_it_is_opened_again_without_a_restart";
-            let mut alone = Command::new("sh");
-            alone.args(["-c", "trap '' XFSZ; exec \"$0\" \"$1\""]);
-            alone.arg(env::current_exe().expect("a program")).arg(name);
-            let output = alone.env(INSIDE, "1").output().expect("runs");
-            let text = String::from_utf8_lossy(&output.stdout);
-            assert!(
-                output.status.success() && text.contains("1 passed"),
-                "{text}"
-            );
+        if has_passed_in_child("after_a_write_of_the_index_failed") {
             return;
         }
         let dir = tempfile::tempdir().expect("a folder");

@@ -487,8 +487,8 @@ impl StoreInner {
     /// Writes the pending access times to the index. To save writes for a path in constant use, a time stays pending
     /// while it is within `granularity` seconds of both the stored time and the present.
     pub(crate) fn flush_access_times(&self, granularity: u64) -> Result<()> {
+        let index = self.writable_index()?;
         // Defer access times when space is short.
-        let index = self.index()?;
         if index.reserve_space(0).is_err() {
             return Ok(());
         }
