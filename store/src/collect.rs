@@ -15,6 +15,8 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::atomic::Ordering;
+use std::thread;
+use std::time::{Duration, Instant};
 
 use crate::cache_name::CacheName;
 use crate::cap_thresholds::EvictionThresholds;
@@ -140,7 +142,9 @@ impl StoreInner {
             return Ok(());
         }
         let mut report = CollectReport::default();
-        let outcome = self.free_space(thresholds, len, &mut report);
+        let outcome = self
+            .free_space(thresholds, len, &mut report)
+            .and_then(|deferred| self.wait_for_garbage(thresholds, len, deferred, &mut report));
         self.count_freed(&report);
         if report.evicted_paths > 0 {
             tracing::info!(
@@ -152,7 +156,35 @@ impl StoreInner {
         outcome
     }
 
+    /// Waits while `len` bytes do not fit below the cap, but would without the `deferred` garbage. The readers of
+    /// evicted paths usually finish within seconds. If they do not, no write waits again until something is freed.
+    fn wait_for_garbage(
+        &self,
+        thresholds: EvictionThresholds,
+        len: u64,
+        mut deferred: u64,
+        report: &mut CollectReport,
+    ) -> Result<()> {
+        let until = Instant::now() + GARBAGE_WAIT_MAX;
+        while !self.size.is_garbage_stuck.load(Ordering::Relaxed) {
+            let excess = (self.size.total() + len).saturating_sub(thresholds.cap);
+            if excess == 0 || excess > deferred {
+                break;
+            }
+            thread::sleep(GARBAGE_POLL_INTERVAL);
+            deferred = self.clear_garbage(thresholds, report)?.deferred_garbage;
+            let is_stuck = Instant::now() >= until;
+            self.size
+                .is_garbage_stuck
+                .store(is_stuck, Ordering::Relaxed);
+        }
+        Ok(())
+    }
+
     fn count_freed(&self, report: &CollectReport) {
+        if report.freed_bytes > 0 {
+            self.size.is_garbage_stuck.store(false, Ordering::Relaxed);
+        }
         let freed = &self.size.freed_bytes;
         freed.fetch_add(report.freed_bytes, Ordering::Relaxed);
     }
@@ -264,27 +296,28 @@ impl StoreInner {
     ///
     /// Garbage in packs being written or read can only be freed later. It counts as freed, so that no path is evicted
     /// in its place, unless the store is so close to its cap that it cannot wait. Disk usage never exceeds the cap.
+    /// Returns the bytes of such garbage.
     fn free_space(
         &self,
         thresholds: EvictionThresholds,
         len: u64,
         report: &mut CollectReport,
-    ) -> Result<()> {
+    ) -> Result<u64> {
         let mut cleared = self.clear_garbage(thresholds, report)?;
         for _ in 0..EVICTION_ROUNDS_MAX {
             let bytes_to_evict =
                 thresholds.bytes_to_evict(self.size.total(), len, cleared.deferred_garbage);
             if bytes_to_evict == 0 {
-                return Ok(());
+                break;
             }
             report.evicted_paths += self.evict(bytes_to_evict)?;
             cleared = self.clear_garbage(thresholds, report)?;
             // Evicting more would free nothing either.
             if cleared.freed == 0 {
-                return Ok(());
+                break;
             }
         }
-        Ok(())
+        Ok(cleared.deferred_garbage)
     }
 
     /// Drops and rewrites until the target is reached or no garbage is left that can be freed now.
@@ -590,3 +623,6 @@ const FULL_ROUNDS_MAX: usize = 4;
 const CONFIRMATIONS_MAX: usize = 3;
 /// Eviction overestimates the space freed when chunks are shared; extra rounds compensate.
 const EVICTION_ROUNDS_MAX: usize = 16;
+/// How long a write at the cap waits for garbage in packs that are in use. Clients give up after a silence of 60 s.
+const GARBAGE_WAIT_MAX: Duration = Duration::from_secs(10);
+const GARBAGE_POLL_INTERVAL: Duration = Duration::from_millis(250);

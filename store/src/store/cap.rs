@@ -144,9 +144,9 @@ impl StoreInner {
 
     /// Makes sure that `len` more bytes fit under the cap, evicting if they do not.
     ///
-    /// Chunks never take disk usage past the cap: if garbage is stuck in packs in use, the chunk is refused. Metadata
-    /// writes, which must not be refused, and index growth can exceed it until the next measurement, by less than 1 %
-    /// in total. [`eviction_thresholds`](Self::eviction_thresholds) leaves a margin for them.
+    /// Chunks never take disk usage past the cap: if garbage stays in packs in use for seconds, the chunk is refused.
+    /// Metadata writes, which must not be refused, and index growth can exceed it until the next measurement, by less
+    /// than 1 % in total. [`eviction_thresholds`](Self::eviction_thresholds) leaves a margin for them.
     pub(crate) fn make_space(&self, len: u64) -> Result<()> {
         let Some(thresholds) = self.eviction_thresholds() else {
             return Ok(());

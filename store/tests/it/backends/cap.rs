@@ -1,5 +1,8 @@
 //! Near the size cap, pushes succeed and evict no more than necessary.
 
+use std::sync::mpsc;
+use std::thread;
+
 use attic_store::{CollectionOptions, ImportError, StoreError};
 
 use super::*;
@@ -122,6 +125,29 @@ fn a_reader_does_not_block_writes_at_the_cap() {
     let reader = fixture.store().open_nar(&hash_of(&oldest)).expect("opens");
     fill(&fixture, &mut (1..250), |evicted| evicted > 10);
     drop(reader);
+}
+
+/// A member had just copied the only evictable path, which was still open. The next push was refused at once.
+#[test]
+fn a_push_waits_for_the_reader_of_an_evicted_path() {
+    let fixture = StoreFixture::with_packs(1 << 20, Some(8 << 20));
+    let cap = fixture.store().usage().size_cap.expect("a cap") as usize;
+    let [oldest, large] = [900, 901].map(|seed| nar_of(&noise(seed, cap / 20 * 11)));
+    push(&fixture, &[(0, &oldest, &[])], 1_000).expect("fits");
+    let reader = open_nar(fixture.store(), &hash_of(&oldest));
+    let (done, outcome) = mpsc::channel();
+    thread::scope(|scope| {
+        scope.spawn(|| {
+            done.send(push(&fixture, &[(1, &large, &[])], 2_000))
+                .unwrap()
+        });
+        let early = outcome.recv_timeout(Duration::from_secs(2));
+        assert!(early.is_err(), "it cannot fit yet: {early:?}");
+        drop(reader);
+    });
+    outcome.recv().unwrap().expect("it fits now");
+    fixture.assert_reads_back(&large);
+    assert_below_cap(&fixture);
 }
 
 /// Setting a cap below current usage evicts only the excess, not the whole of the large packs
