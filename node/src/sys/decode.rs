@@ -1,12 +1,13 @@
 //! Decompresses untrusted input with bounded memory.
 //!
 //! Every decoder reads all members or frames of its input; trailing data is an error. Memory is
-//! bounded per decoder: zstd windows of 128 MiB, 256 MiB for xz. The caller must bound the output.
+//! bounded per decoder: zstd windows of 128 MiB, 256 MiB for xz, 16 MiB for Brotli. The caller must
+//! bound the output.
 
 use std::io::{self, BufRead, Read};
 
 use attic_store::narinfo::Compression;
-use brotli::Decompressor;
+use brotli_decompressor::{BrotliDecoderParameter, Decompressor};
 use bytes::{Buf, Bytes};
 use bzip2::bufread::MultiBzDecoder;
 use flate2::bufread::MultiGzDecoder;
@@ -133,7 +134,10 @@ impl<R: BufRead> Decoder<R> {
             ContentEncoding::Bzip2 => FormatDecoder::Bzip2(MultiBzDecoder::new(input)),
             ContentEncoding::Gzip => FormatDecoder::Gzip(MultiGzDecoder::new(input)),
             ContentEncoding::Br => {
-                FormatDecoder::Br(Box::new(Decompressor::new(input, BROTLI_BUFFER)))
+                let mut decoder = Decompressor::new(input, BROTLI_BUFFER);
+                // This extension is not in RFC 7932, and allows a window of 1 GiB.
+                decoder.set_parameter(BrotliDecoderParameter::BROTLI_DECODER_PARAM_LARGE_WINDOW, 0);
+                FormatDecoder::Br(Box::new(decoder))
             }
         };
         Ok(Decoder(inner))
@@ -160,6 +164,8 @@ const BROTLI_BUFFER: usize = 64 << 10;
 #[cfg(test)]
 mod tests {
     use std::io::Write;
+
+    use brotli::enc::BrotliEncoderParams;
 
     use super::Compression::{Br, Bzip2, Gzip, Xz, Zstd};
     use super::*;
@@ -223,6 +229,21 @@ mod tests {
         for encoding in WITH_MAGIC {
             let tail = [encode(encoding, b"one"), b"garbage garbage".to_vec()].concat();
             assert!(decode(encoding, &tail).is_err(), "{encoding:?}");
+        }
+    }
+
+    #[test]
+    fn a_brotli_window_beyond_the_standard_is_refused() {
+        for large_window in [false, true] {
+            let params = BrotliEncoderParams {
+                quality: 3,
+                lgwin: if large_window { 25 } else { 24 },
+                large_window,
+                ..BrotliEncoderParams::default()
+            };
+            let mut encoded = Vec::new();
+            brotli::BrotliCompress(&mut &[7; 1000][..], &mut encoded, &params).unwrap();
+            assert_eq!(decode(Br, &encoded).is_err(), large_window);
         }
     }
 
