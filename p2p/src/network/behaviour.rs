@@ -119,7 +119,6 @@ impl Behaviour {
         };
         let identify = identify::Config::new(version, identity.keypair().public())
             .with_agent_version(agent.to_owned())
-            .with_push_listen_addr_updates(true)
             .with_cache_size(0);
         let ping = ping::Config::new()
             .with_interval(PING_INTERVAL)

@@ -58,6 +58,9 @@ const SLEEP_THRESHOLD: Duration = Duration::from_secs(30);
 
 const EXTERNAL_MAX: usize = 16;
 
+/// The most listen addresses that are sent to a peer, or accepted from one.
+const LISTEN_ADDRESSES_MAX: usize = 16;
+
 pub(crate) enum SwarmExit {
     Shutdown,
     /// It panicked, or can no longer do its work.
@@ -70,6 +73,8 @@ pub(crate) struct SwarmTask<'a> {
     state: &'a mut PersistentNetworkState,
     peers: BTreeMap<NodeId, PeerConnections>,
     listen_addresses: Vec<Multiaddr>,
+    /// Those of the listen addresses that identify sends to peers.
+    advertised_addresses: Vec<Multiaddr>,
     /// Keeps a lasting failure to listen from being logged at every tick.
     has_listen_error: bool,
     /// Other addresses at which this node is reachable.
@@ -125,6 +130,7 @@ impl<'a> SwarmTask<'a> {
             state,
             peers: BTreeMap::new(),
             listen_addresses: Vec::new(),
+            advertised_addresses: Vec::new(),
             has_listen_error: false,
             attempts: HashMap::new(),
             lookups: FuturesUnordered::new(),
@@ -284,12 +290,14 @@ impl<'a> SwarmTask<'a> {
                 tracing::debug!(%address, "listening");
                 self.state.keep_port(listener_id, &address);
                 self.listen_addresses.push(address.clone());
+                self.advertise_best_addresses();
                 self.mdns.on_addresses_changed();
                 self.state.to_node.send(NetworkEvent::Listening(address));
                 self.publish_status();
             }
             SwarmEvent::ExpiredListenAddr { address, .. } => {
                 self.listen_addresses.retain(|other| *other != address);
+                self.advertise_best_addresses();
                 self.publish_status();
             }
             // A listener that is not one of the configured addresses stands for a reservation.
@@ -454,7 +462,7 @@ impl<'a> SwarmTask<'a> {
         }
     }
 
-    /// Sends this node's addresses to all peers. Identify does so itself for new listen addresses, not external ones.
+    /// Sends this node's addresses to all peers.
     fn push_addresses(&mut self) {
         let peers = self.peers.values().map(|peer| peer.id);
         self.swarm.behaviour_mut().identify.push(peers);

@@ -374,6 +374,25 @@ async fn stallable_proxy_to(target: &Multiaddr) -> (Multiaddr, oneshot::Sender<(
     (way, cut)
 }
 
+/// A server with many containers sent all its addresses, and its peers dropped the message with its offer to relay.
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn a_node_with_hundreds_of_addresses_is_identified() {
+    let address = |n: u16| format!("/ip4/127.1.{}.{}/tcp/0", n / 200, 1 + n % 200);
+    let many = NetworkOptions {
+        listen: (0..450).map(|n| address(n).parse().unwrap()).collect(),
+        ..options()
+    };
+    let server = NetworkNode::with(1, many, Arc::new(PasswordGate("word"))).await;
+    eventually(async || server.network.listen_addresses().len() == 450).await;
+    let mut laptop = NetworkNode::start(2).await;
+    let met = laptop.network.dial(server.address.clone()).await;
+    assert_eq!(met, Ok(server.id));
+    laptop
+        .until(|event| matches!(event, NetworkEvent::AddressesAdvertised { .. }))
+        .await;
+}
+
 /// Regression: a node that crashed and returned unnoticed exchanged no gossip until its old
 /// connections timed out and were redialed.
 #[tokio::test]

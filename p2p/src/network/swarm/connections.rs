@@ -14,9 +14,9 @@ use crate::dialer::AddressOrigin;
 use crate::ids::NodeId;
 use crate::multiaddr::{is_circuit, is_dialable, is_loopback, is_public, join, split};
 use crate::network::event::{ConnectionDirection, NetworkEvent};
-use crate::network::swarm::SwarmTask;
 use crate::network::swarm::peers::{PeerConnection, PeerConnections, PendingReroute};
 use crate::network::swarm::rate_limit::PeerActivity;
+use crate::network::swarm::{LISTEN_ADDRESSES_MAX, SwarmTask};
 use crate::relay_search::RelayRoute;
 
 impl SwarmTask<'_> {
@@ -310,6 +310,5 @@ impl SwarmTask<'_> {
     }
 }
 
-const LISTEN_ADDRESSES_MAX: usize = 16;
 /// How long a peer may be rerouted. Its waiting requests have timed out by then.
 const REROUTING_MAX: Duration = REQUEST_DEADLINE;
