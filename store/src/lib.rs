@@ -156,6 +156,9 @@ pub use crate::{
     lease::Lease,
     locator::LocatorError,
     reader::{BLOCK_LEN, NarBlockReader, NarReader},
-    store::{Store, cap::StorageStats, options::StoreOptions, progress::CollectionProgress},
+    store::{
+        Store, cap::StorageStats, object_reader::ObjectReader, options::StoreOptions,
+        progress::CollectionProgress,
+    },
     verify::{DamagedNar, VerifyOptions, VerifyProgress, VerifyReport},
 };

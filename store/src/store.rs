@@ -36,6 +36,7 @@ mod commit_queue;
 mod emergency_space;
 pub(crate) mod inner; // Has the state that all handles share.
 pub(crate) mod located_nar; // Caches the chunk locations of NARs.
+pub(crate) mod object_reader; // Streams blobs and listings.
 mod open_index; // Reopens the index after a failed write.
 pub(crate) mod options;
 pub(crate) mod progress; // Reports on garbage collection.

@@ -4,13 +4,16 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_store::{Store, StoreError, StorePathHash};
+use attic_store::{ObjectReader, Store, StoreError, StorePathHash};
 use bytes::Bytes;
-use hyper::header::HeaderValue;
+use futures::{TryStreamExt, stream};
+use hyper::header::{CONTENT_LENGTH, HeaderValue};
 use hyper::http::request::Parts;
-use hyper::{Method, Response};
+use hyper::{Method, Response, StatusCode};
 use tokio::time::timeout;
 
+use crate::api::ErrorKind;
+use crate::api::failure::Failure;
 use crate::caches::Cache;
 use crate::caches::build_trace::BuildTrace;
 use crate::caches::debug_link::with_plain_archive;
@@ -18,11 +21,14 @@ use crate::cluster::paths::debug_links;
 use crate::http::body::Body;
 use crate::http::error::not_found;
 use crate::http::headers::{etag, revalidated_response};
+use crate::http::object::shared_logs::SharedLogs;
 use crate::http::state::HttpServer;
 use crate::http::target::{BlobKey, BlobKind};
 use crate::metrics::Origin;
 use crate::service::caches::pinning::published_path;
 use crate::sys::task::blocking;
+
+mod shared_logs;
 
 pub(crate) fn cache_info(cache: &Cache, head: &Parts) -> Response<Body> {
     let text = cache.info_text.clone();
@@ -39,12 +45,13 @@ pub(crate) async fn listing(
     server.services.store_downloads_of([hash].into()).await;
     let name = cache.name.clone();
     let read = move |store: &Store| match store.path(&name, &hash)? {
-        Some(row) => store.listing(&row.info.nar_hash),
+        Some(row) => store.open_listing(&row.info.nar_hash),
         None => Ok(None),
     };
-    let found = server.read("object", read).await;
-    let content_type = "application/json";
-    respond_or_404(server, &cache, (found, Origin::Local), content_type, head)
+    match server.read("object", read).await {
+        Ok(Some(reader)) => respond_from_store(server, &cache, reader, JSON_TYPE, head),
+        Ok(None) | Err(_) => not_found(),
+    }
 }
 
 /// `pins/<name>`: the store path of a published pin, as one line.
@@ -67,7 +74,7 @@ pub(crate) async fn pin(
         return not_found();
     };
     let line = path.full(&cache.settings.store_dir) + "\n";
-    respond(&cache, line.into(), "text/plain; charset=utf-8", head)
+    respond(&cache, line.into(), TEXT_TYPE, head)
 }
 
 /// Serves a blob from the store or a remote source. A debug link is rewritten to name the uncompressed NAR, as
@@ -78,6 +85,9 @@ pub(crate) async fn blob(
     key: BlobKey,
     head: &Parts,
 ) -> Response<Body> {
+    if key.kind == BlobKind::Log {
+        return log(server, cache, key, head).await;
+    }
     let owned = Arc::clone(&cache);
     let kind = key.kind;
     let requested = key.clone();
@@ -88,10 +98,8 @@ pub(crate) async fn blob(
     };
     let mut found = server.read("object", read).await;
     let mut origin = Origin::Local;
-    // A HEAD is only looked up locally, because `nix copy` uses it to find out what to upload.
     if matches!(found, Ok(None))
-        && head.method == Method::GET
-        && let Some((blob, from)) = remote_blob(server, &cache, &requested).await
+        && let Some((blob, from)) = remote_blob(server, &cache, &requested, head).await
     {
         found = Ok(Some(blob));
         origin = from;
@@ -104,11 +112,37 @@ pub(crate) async fn blob(
     {
         found = Ok(Some(signed));
     }
-    let content_type = match kind {
-        BlobKind::Log => "text/plain; charset=utf-8",
-        BlobKind::Realisation | BlobKind::BuildTrace | BlobKind::DebugInfo => "application/json",
+    let Ok(Some(bytes)) = found else {
+        return not_found();
     };
-    respond_or_404(server, &cache, (found, origin), content_type, head)
+    server.local.metrics.sent(origin).inc_by(bytes.len() as u64);
+    respond(&cache, bytes, JSON_TYPE, head)
+}
+
+/// Serves a build log. It is the only blob that is too long for each response to have a copy.
+async fn log(
+    server: &Arc<HttpServer>,
+    cache: Arc<Cache>,
+    key: BlobKey,
+    head: &Parts,
+) -> Response<Body> {
+    let name = cache.name.clone();
+    let store_key = key.store_key();
+    let open = move |store: &Store| store.open_blob(&name, &store_key);
+    let remote = match server.read("object", open).await {
+        Ok(Some(reader)) => return respond_from_store(server, &cache, reader, TEXT_TYPE, head),
+        Ok(None) => remote_blob(server, &cache, &key, head).await,
+        Err(_) => None,
+    };
+    let Some((bytes, origin)) = remote else {
+        return not_found();
+    };
+    let Some(bytes) = REMOTE_LOGS.share(bytes) else {
+        let message = "too many build logs are being read; try again later";
+        return Failure::new(ErrorKind::Busy, message).into_text();
+    };
+    server.local.metrics.sent(origin).inc_by(bytes.len() as u64);
+    respond(&cache, bytes, TEXT_TYPE, head)
 }
 
 /// A build trace with the cache's signature, if this node can sign and the cache has the output.
@@ -133,7 +167,16 @@ async fn signed_trace(
 }
 
 /// An object from the cluster, or else a build log or a realisation from an upstream. It is not stored.
-async fn remote_blob(server: &HttpServer, cache: &Cache, key: &BlobKey) -> Option<(Bytes, Origin)> {
+async fn remote_blob(
+    server: &HttpServer,
+    cache: &Cache,
+    key: &BlobKey,
+    head: &Parts,
+) -> Option<(Bytes, Origin)> {
+    // A HEAD is only looked up locally, because `nix copy` uses it to find out what to upload.
+    if head.method != Method::GET {
+        return None;
+    }
     let shared = server.services.as_shared_once_started(cache).await;
     if key.kind == BlobKind::DebugInfo {
         let (id, cluster) = shared?;
@@ -158,19 +201,32 @@ async fn remote_blob(server: &HttpServer, cache: &Cache, key: &BlobKey) -> Optio
     Some((blob, Origin::Upstream))
 }
 
-fn respond_or_404(
-    server: &HttpServer,
+/// Reads each chunk only when the socket is ready for it. A failure breaks the connection.
+fn respond_from_store(
+    server: &Arc<HttpServer>,
     cache: &Cache,
-    (found, origin): (Result<Option<Bytes>, StoreError>, Origin),
+    reader: ObjectReader,
     content_type: &'static str,
     head: &Parts,
 ) -> Response<Body> {
-    let Ok(Some(bytes)) = found else {
-        return not_found();
-    };
-    let metrics = &server.local.metrics;
-    metrics.sent(origin).inc_by(bytes.len() as u64);
-    respond(cache, bytes, content_type, head)
+    let size = reader.size;
+    server.local.metrics.sent(Origin::Local).inc_by(size);
+    let tagged = (Bytes::new(), etag(&reader.digest.to_hex()[..32]));
+    let content_type = HeaderValue::from_static(content_type);
+    let mut response = revalidated_response(cache, content_type, tagged, &head.headers);
+    if response.status() != StatusCode::OK {
+        return response;
+    }
+    let local = Arc::clone(&server.local);
+    let blocks = stream::try_unfold(reader, |reader| blocking(|| read_block(reader)))
+        .inspect_err(move |error| local.record_read_error("object", error));
+    *response.body_mut() = Body::from_axum(axum::body::Body::from_stream(blocks));
+    response.headers_mut().insert(CONTENT_LENGTH, size.into());
+    response
+}
+
+fn read_block(mut reader: ObjectReader) -> Result<Option<(Bytes, ObjectReader)>, StoreError> {
+    Ok(reader.next_block()?.map(|block| (block, reader)))
 }
 
 fn respond(
@@ -184,4 +240,9 @@ fn respond(
     revalidated_response(cache, content_type, (bytes, etag), &head.headers)
 }
 
+/// Has room for two logs of the greatest length.
+static REMOTE_LOGS: SharedLogs = SharedLogs::new(128 << 20);
+
+const TEXT_TYPE: &str = "text/plain; charset=utf-8";
+const JSON_TYPE: &str = "application/json";
 const LOG_TIME_MAX: Duration = Duration::from_secs(60);

@@ -8,7 +8,7 @@ use futures::future::join_all;
 use hyper::Method;
 use tokio::time::timeout;
 
-use crate::harness::{SamplePath, TestNode, store_path};
+use crate::harness::{SamplePath, TestNode, noise, store_path};
 
 #[tokio::test]
 async fn cache_info_has_the_required_fields() {
@@ -321,6 +321,19 @@ async fn small_objects_round_trip() {
     assert_eq!(reply.status, 200);
     let escaped = format!("/main/log/{}", drv.replace('?', "%3F"));
     node.get(&escaped).await.expect(200);
+}
+
+#[tokio::test]
+async fn a_log_is_served_whole_and_with_its_length_however_many_chunks_it_has() {
+    let node = TestNode::start().await;
+    let target = format!("/main/log/{}", store_path("a.drv"));
+    for len in [100, 3 << 20] {
+        let log = noise("log", len);
+        node.put(&target, log.clone()).await.expect(201);
+        assert!(node.get(&target).await.expect(200).body == log, "{len}");
+        let head = node.head(&target).await.expect(200);
+        assert_eq!(head.header("content-length"), len.to_string());
+    }
 }
 
 /// Damage is answered 404, before the first byte, and a new upload heals it.

@@ -234,16 +234,6 @@ impl Store {
         self.inner.is_damaged(hash)
     }
 
-    /// The `.ls` listing of a NAR, as Nix prints it; `None` if it is not here or has none.
-    pub fn listing(&self, hash: &NarHash) -> Result<Option<Bytes>> {
-        let manifest = self.inner.manifest(hash)?;
-        let Some(manifest) = manifest.filter(|manifest| !manifest.listing().is_empty()) else {
-            return Ok(None);
-        };
-        let ids = manifest.listing().iter().map(|entry| entry.id);
-        Ok(self.inner.read_small(ids)?.map(Bytes::from))
-    }
-
     /// Records the file name under which a NAR was uploaded to a cache.
     pub fn set_upload_name(&self, upload: UploadName) -> Result<()> {
         self.set_upload_names(vec![upload])

@@ -198,13 +198,31 @@ fn rows_survive_a_restart() {
             store.pins(&cache()).expect("pins"),
             std::slice::from_ref(&pin)
         );
-        let listing = store
-            .listing(&row.info.nar_hash)
-            .expect("reads")
-            .expect("has one");
+        let reader = store.open_listing(&row.info.nar_hash).expect("opens");
+        let block = reader.expect("has one").next_block().expect("reads");
+        let listing = block.expect("not empty");
         assert!(listing.starts_with(br#"{"version":1,"root":{"type":"regular","size":3"#));
     }
     fixture.store().close().expect("closes");
+}
+
+/// Each slow reader of a build log used to keep a whole copy in memory.
+#[test]
+fn a_blob_is_read_one_chunk_at_a_time() {
+    let fixture = StoreFixture::new();
+    let store = fixture.store();
+    for log in [Vec::new(), noise(9, 3 << 20)] {
+        store.put_blob(&cache(), "log/x.drv", &log).expect("stores");
+        let reader = store.open_blob(&cache(), "log/x.drv").expect("opens");
+        let mut reader = reader.expect("here");
+        assert_eq!(reader.size, log.len() as u64);
+        let mut read = Vec::new();
+        while let Some(block) = reader.next_block().expect("reads") {
+            assert!(block.len() <= attic_store::chunker::CHUNK_LEN_MAX);
+            read.extend_from_slice(&block);
+        }
+        assert!(read == log);
+    }
 }
 
 #[test]
