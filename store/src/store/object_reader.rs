@@ -77,4 +77,13 @@ impl ObjectReader {
         let chunk = self.store.chunk(&id)?.ok_or(StoreError::Chunk(id))?;
         Ok(Some(chunk.into()))
     }
+
+    /// All remaining bytes. Fails as [`Self::next_block`] does.
+    pub fn read_to_end(mut self) -> Result<Bytes> {
+        let mut bytes = Vec::new();
+        while let Some(block) = self.next_block()? {
+            bytes.extend_from_slice(&block);
+        }
+        Ok(bytes.into())
+    }
 }

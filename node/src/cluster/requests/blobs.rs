@@ -83,8 +83,11 @@ impl ClusterContext {
         if !self.view.may_read(peer, id) {
             return None;
         }
-        let blob = log_failure(self.local.store.blob(&cache.name, key))?;
-        blob.filter(|blob| blob.len() <= BLOB_LEN_MAX)
+        let reader = log_failure(self.local.store.open_blob(&cache.name, key))??;
+        if reader.size > BLOB_LEN_MAX as u64 {
+            return None;
+        }
+        log_failure(reader.read_to_end())
     }
 }
 
