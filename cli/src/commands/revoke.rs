@@ -57,11 +57,15 @@ pub(super) async fn run(context: &Context, args: &RevokeArgs) -> Result<()> {
             count(reply.tickets_withdrawn, "ticket")
         ));
     }
+    // A certificate that an administrator has issued or renewed does not show the ticket with which the node joined.
     for id in &reply.open_tickets {
         ui.warn(format_args!(
-            "with the open ticket {id}, it can join again under a new id"
+            "if its user knows the open ticket {id}, it can join again under a new id"
         ));
-        ui.hint(ui.command(format_args!("ticket revoke {id}")));
+        ui.hint(format_args!(
+            "only then withdraw that ticket, which also stops the CI jobs that use it: {}",
+            ui.command(format_args!("ticket revoke {id}"))
+        ));
     }
     for cache in &reply.caches {
         ui.warn(format_args!(

@@ -38,7 +38,16 @@ pub(crate) fn find_member(peers: &[PeerView], text: &str) -> Result<NodeId> {
             node: peer.node,
             name: peer.name.clone(),
         });
-    find_known(&known.collect::<Vec<_>>(), text)
+    let known: Vec<KnownNode> = known.collect();
+    let is_listed = known
+        .iter()
+        .any(|known| is_match(text, known.node, known.name.as_deref()));
+    match find_known(&known, text) {
+        Err(CliError::PeerNotIdentified(reason)) if !is_listed => Err(CliError::PeerNotIdentified(
+            format!("{reason}; one that is already revoked is no longer listed"),
+        )),
+        found => found,
+    }
 }
 
 /// Resolves a full id, or the name or id prefix of one of the `known` nodes.

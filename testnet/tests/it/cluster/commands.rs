@@ -392,6 +392,10 @@ fn revoke_takes_a_name_or_the_beginning_of_an_id() {
         .prints("1 ticket that admitted this node")
         .prints("`attic-node key rotate main`, and `attic-node key retire main KEY`");
     assert!(peer(&founder, &laptop.id()).is_none());
+    founder
+        .run(&["revoke", "laptop", "--no-confirm"])
+        .exits_with(1)
+        .prints("already revoked");
 
     let id = desk.id();
     let revoked = founder.cli().json(&["revoke", &id[..12], "--no-confirm"]);
@@ -402,6 +406,17 @@ fn revoke_takes_a_name_or_the_beginning_of_an_id() {
     });
     assert_eq!(revoked, expected);
     assert!(peer(&founder, &id).is_none());
+}
+
+#[test]
+fn revoke_does_not_claim_that_a_member_has_an_open_ticket() {
+    let founder = office();
+    let _laptop = member(&founder, "laptop");
+    founder.run_ok(&["invite", "--open"]);
+    founder
+        .run_ok(&["revoke", "laptop", "--no-confirm"])
+        .prints("if its user knows the open ticket")
+        .prints("also stops the CI jobs");
 }
 
 /// The id of a node that never was a member.
