@@ -10,7 +10,7 @@ use attic_node_core::api::CacheView;
 use attic_node_core::api::command_hints::ShellContext;
 use attic_node_core::api::diagnosis::ServedPath;
 use attic_node_core::api::inspect::Problem;
-use attic_node_core::api::inspect::Severity::{Error, Notice, Warning};
+use attic_node_core::api::inspect::Severity::{Error, Notice};
 use attic_store::{PathInfo, Signature, StoreDir, StorePath};
 
 use crate::client::Client;
@@ -176,14 +176,15 @@ impl NixDryRunCheck<'_> {
     }
 
     /// Checks Nix's plan for the flake output too: a list in the flake's `nixConfig` replaces the machine's, unless Nix
-    /// prints that it ignores the setting. Nix also turns substitution off when it detects no Internet access.
+    /// prints that it ignores the setting.
     fn check_flake_plan(&self, flake: &str) -> Result<Option<Problem>, NixRunError> {
         let store = LocalStore::system();
-        let plan = |more: &[&str]| {
-            let words = [&["build", "--dry-run"], &SHORT_TIMEOUT_OPTIONS[..], more].concat();
-            stderr_of(store.flake_command(&words, flake))
-        };
-        let printed = plan(&[])?;
+        let mut words = [&["build", "--dry-run"], &SHORT_TIMEOUT_OPTIONS[..]].concat();
+        // A missing network is reported separately, and must not hide other causes.
+        if self.settings.is_offline() {
+            words.push("--substitute");
+        }
+        let printed = stderr_of(store.flake_command(&words, flake))?;
         let builds = printed.contains(WILL_BUILD);
         let config = FlakeOutput::parse(Path::new(flake))
             .and_then(|output| store.flake_settings(output))
@@ -212,11 +213,6 @@ impl NixDryRunCheck<'_> {
                 return Ok(override_problem(TRUSTED_KEYS));
             }
             return Ok(None);
-        }
-        if printed.contains("Internet access") && !plan(&["--substitute"])?.contains(WILL_BUILD) {
-            let title = "`nix build` asks no cache while this machine has no network";
-            let hint = "Give it `--option substitute true`.";
-            return Ok(Some(Warning.of(title, "", hint)));
         }
         let lists = ["substituters", "binary-caches"];
         if let Some(name) = lists.into_iter().find(|name| flake_sets(name)) {

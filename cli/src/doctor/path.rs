@@ -12,7 +12,7 @@ use std::{fs, mem};
 
 use attic_node_core::api::command_hints::{NodeLocation, ShellContext};
 use attic_node_core::api::diagnosis::{MissReason, PathDiagnosis, PathOfferStatus, ServedPath};
-use attic_node_core::api::inspect::Severity::{Error, Notice};
+use attic_node_core::api::inspect::Severity::{Error, Notice, Warning};
 use attic_node_core::api::inspect::{Problem, Severity};
 use attic_node_core::api::own_builds::OnlyHereReason;
 use attic_node_core::api::path_filter::{FilterMatch, PathAvailability, UpstreamKeys};
@@ -107,7 +107,7 @@ impl<'a> PathDiagnoser<'a> {
         let needs_sources = |problem: &Problem| problem.title == NEEDS_SOURCES;
         let supplies_sources = is_derivation(&requested.path) && problems.iter().any(needs_sources);
         if let Some(settings) = self.settings
-            && settings.get("substitute") != Some("false")
+            && settings.disabled_at().is_none()
             && !needed_paths.roots.is_empty()
             && !supplies_sources
             && problems.iter().all(|problem| problem.severity != Error)
@@ -121,6 +121,10 @@ impl<'a> PathDiagnoser<'a> {
                 flake: requested.flake.as_deref(),
             };
             problems.extend(comparison.problem().await);
+        }
+        if !needed_paths.roots.is_empty() && self.settings.is_some_and(NixSettings::is_offline) {
+            let title = "`nix build` asks no cache while this machine has no network";
+            problems.push(Warning.of(title, "", "Give it `--option substitute true`."));
         }
         if !findings.is_empty() && is_derivation(&requested.path) {
             problems.extend(self.other_outputs(&requested.path, &paths).await?);

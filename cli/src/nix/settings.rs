@@ -159,8 +159,13 @@ impl NixSettings {
         keys.all(|key| self.has_key(key))
     }
 
+    /// Whether the `nix` command switches substituters off only because this machine has no network.
+    pub(crate) fn is_offline(&self) -> bool {
+        self.get("substitute") == Some("false") && self.disabled_at().is_none()
+    }
+
     /// Where substituters are switched off, if they are.
-    fn disabled_at(&self) -> Option<String> {
+    pub(crate) fn disabled_at(&self) -> Option<String> {
         self.get("substitute").filter(|value| *value == "false")?;
         let last = assignments(&["substitute", "build-use-substitutes"]).pop();
         match last.filter(|last| matches!(&*last.value.concat(), "false" | "no" | "0")) {

@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use testnet::cluster::SwitchedNetwork;
 use testnet::node::TestNode;
 use testnet::program;
 use testnet::sys::temp_dir;
@@ -84,6 +85,23 @@ fn the_diagnosis_is_what_nix_does_without_building() {
             "{output} after {changes:?}\n{diagnosis}\n{nix}"
         );
     }
+}
+
+#[test]
+fn without_a_network_the_option_that_lets_nix_fetch_is_named() {
+    let mut network = SwitchedNetwork::new();
+    let host = network.add_host();
+    let netns = network.netns(host);
+    let node = TestNode::on_host(netns.clone(), "", &[]);
+    program::run(netns.command("ip").args(["addr", "flush", "dev", "eth0"])).succeeds();
+    netns.enter(|| {
+        let [builder, user] = [(); 2].map(|()| Workstation::logged_in(&node, &node.token()));
+        let path = builder.build("offline", "echo > $out");
+        builder.run_ok(&format!("attic-node push work:main {path}"));
+        user.run_ok("attic-node login --set-default work; attic-node use main");
+        user.run(&format!("attic-node doctor {path}"))
+            .prints("--option substitute true");
+    });
 }
 
 #[test]
