@@ -398,7 +398,7 @@ pub(crate) fn describe(problem: &Problem) -> Vec<String> {
 pub(crate) fn clock(node_now: u64) -> Option<Problem> {
     let ahead = node_now.cast_signed().saturating_sub_unsigned(unix_now());
     let title = format!("The node's clock is {} this machine's", ClockOffset(ahead));
-    let hint = "Run `sudo timedatectl set-ntp true` on the machine that is wrong.";
+    let hint = "Turn on time synchronisation (NTP) on the machine that is wrong.";
     (ahead.unsigned_abs() >= 120).then(|| Warning.of(title, "", hint))
 }
 

@@ -86,7 +86,7 @@ pub(super) async fn run(context: &Context, subcommand: KeyCommand) -> Result<()>
             "✅ Paths in \"{cache}\" are signed with a new key"
         ));
         ui.note(format_args!(
-            "Installed machines trust it within a minute. Other users must trust the key: attic-node use {cache}"
+            "Installed machines trust it within a minute. Other users must trust the key: `attic-node use {cache}`"
         ));
     }
     Ok(())

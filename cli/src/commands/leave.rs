@@ -5,7 +5,7 @@ use attic_node_core::api::LeaveRequest;
 use crate::args::cluster::LeaveArgs;
 use crate::context::Context;
 use crate::exit::Result;
-use crate::machine::refresh;
+use crate::machine::{refresh, service};
 use crate::show::cluster::show_left;
 use crate::steps::pushing;
 
@@ -38,7 +38,11 @@ pub(super) async fn run(context: &Context, args: &LeaveArgs) -> Result<()> {
         ui.warn(format_args!(
             "Nix still queues each build for \"{cache}\", and no member gets it now"
         ));
-        ui.hint("join again with `sudo attic-node install TICKET`, or stop that with `sudo attic-node install --no-push`");
+        ui.hint(if service::is_from_module() {
+            "join again with `attic-node join TICKET`, or unset `services.attic-node.push` and rebuild"
+        } else {
+            "join again with `sudo attic-node install TICKET`, or stop that with `sudo attic-node install --no-push`"
+        });
     }
     refresh(ui, &client, &[]).await
 }

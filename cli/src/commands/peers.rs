@@ -5,6 +5,7 @@
 use std::collections::BTreeSet;
 
 use attic_node_core::api::cluster::{PeerRoute, Role};
+use attic_node_core::api::command_hints::NodeLocation;
 use attic_node_core::api::inspect::Severity;
 use attic_node_core::api::{PeerState, PeerView};
 
@@ -50,12 +51,16 @@ pub(super) async fn run(context: &Context, args: JsonArgs) -> Result<()> {
     if all.iter().all(|peer| peer.verdict.is_none())
         && let Ok(status) = client.recent_status().await
     {
+        // A service shows the causes only to root.
+        let command = if ui.shell().location == NodeLocation::Service {
+            "sudo attic-node status".to_owned()
+        } else {
+            ui.command("status")
+        };
         for problem in &status.problems {
             if problem.severity != Severity::Notice {
                 let title = &problem.title;
-                team.push(format!(
-                    "⚠️ this machine: {title}; see `sudo attic-node status`"
-                ));
+                team.push(format!("⚠️ this machine: {title}; see `{command}`"));
             }
         }
     }

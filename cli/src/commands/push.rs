@@ -287,5 +287,4 @@ impl PushInvocation<'_> {
     }
 }
 
-const HOW_TO_WAIT: &str =
-    "`attic-node status` tells when they are safely copied; --wait=copied waits for that.";
+const HOW_TO_WAIT: &str = "To wait for a safe copy, push with --wait=copied.";

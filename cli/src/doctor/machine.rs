@@ -8,6 +8,7 @@ use attic_node_core::sys::service_manager::is_launchd;
 
 use crate::client::Endpoint;
 use crate::format::bytes;
+use crate::machine::conf::SystemConfKind;
 use crate::machine::data::dirs_of_other_nodes;
 use crate::machine::unit::push_filter;
 use crate::machine::{daemon, proxy, service};
@@ -33,6 +34,14 @@ pub(super) fn check_proxy(endpoint: &Endpoint) -> Option<Problem> {
         .split([',', ' '])
         .any(|exempt| [host, "*", "127.0.0.0/8"].contains(&exempt));
     let hint = match of_daemon {
+        Some(_) if matches!(SystemConfKind::find(), SystemConfKind::Managed) => {
+            let option = if is_launchd() {
+                "nix.envVars.no_proxy"
+            } else {
+                "networking.proxy.noProxy"
+            };
+            format!("Add {host} to `{option}` in the system's configuration, and rebuild.")
+        }
         Some(_) if is_launchd() => {
             format!("Add {host} to `no_proxy` in the Nix daemon's file in /Library/LaunchDaemons.")
         }
@@ -61,10 +70,15 @@ pub(super) fn service_problems() -> Vec<Problem> {
     }
     for other in dirs_of_other_nodes(&service::data_dir()) {
         let title = "The service was another node before, whose paths and keys it does not use";
-        let hint = format!(
-            "Name that directory as `data-dir` in {}, and run `sudo attic-node install`. Or delete that node's files.",
-            service::CONFIG
-        );
+        let setting = if service::is_from_module() {
+            "`services.attic-node.settings.data-dir`, and rebuild".to_owned()
+        } else {
+            format!(
+                "`data-dir` in {}, and run `sudo attic-node install`",
+                service::CONFIG
+            )
+        };
+        let hint = format!("Name that directory as {setting}. Or delete that node's files.");
         problems.push(Warning.of(title, other.display().to_string(), hint));
     }
     for pattern in push_filter().regex_like() {

@@ -74,13 +74,23 @@ pub(super) fn missing_hooks(settings: &NixSettings) -> Vec<Problem> {
             } else {
                 format!(
                     "Mend that file. Or change the setting in {}, and restart nix-daemon.",
-                    line.location
+                    place_to_edit(&line.location)
                 )
             };
             problems.push(Error.of(title, program, hint));
         }
     }
     problems
+}
+
+/// Where to change the setting at `location`. On NixOS and nix-darwin, the system's nix.conf cannot be edited.
+fn place_to_edit(location: &str) -> &str {
+    if Path::new(location).starts_with(system_conf_dir())
+        && matches!(SystemConfKind::find(), SystemConfKind::Managed)
+    {
+        return "the system's configuration (`nix.settings`)";
+    }
+    location
 }
 
 /// Why `program` cannot run; `None` if it can, or if this user cannot tell, as for a name on the daemon's `PATH`.
@@ -136,7 +146,10 @@ fn check_cache(
     let warning = |title: &str| Some(Warning.of(title, "", setup_hint(cache)));
     Ok(match substituter_status(settings, &trusted)? {
         SubstituterStatus::Disabled(location) => {
-            let hint = format!("Remove `substitute = false` from {location}.");
+            let hint = format!(
+                "Remove `substitute = false` from {}.",
+                place_to_edit(&location)
+            );
             Some(Error.of("Nix is set to use no cache at all", "", hint))
         }
         SubstituterStatus::Overridden => Some(missing_substituter(cache, substituter)),

@@ -276,7 +276,7 @@ fn unknown_to_daemon(cache: &CacheView, url: &str) -> Option<Problem> {
         Error.of(
             format!("The Nix daemon does not ask \"{}\"", cache.name),
             "its own settings lack that cache, and it does not trust yours",
-            format!("Run `sudo attic-node use {} --system`.", cache.name),
+            format!("Run `attic-node use {} --system`.", cache.name),
         )
     })
 }

@@ -17,6 +17,7 @@ use tokio::time::sleep;
 
 use crate::context::Context;
 use crate::format::chain;
+use crate::machine::service;
 use crate::nix::settings::NixSettings;
 use crate::steps::private_builds::{AutoPushToOtherCache, sharing_queue};
 
@@ -46,9 +47,11 @@ impl BuildReserver {
             let other = other.unwrap_or_default();
             let reason = format!("its node cannot be told to leave them out: {cause}");
             other.warn(&context.ui, &reason);
-            context.ui.hint(
-                "start or upgrade the service with `sudo attic-node install`, or end its pushes with `sudo attic-node install --no-push`",
-            );
+            context.ui.hint(if service::is_from_module() {
+                "start or upgrade the service, or unset `services.attic-node.push` and rebuild"
+            } else {
+                "start or upgrade the service with `sudo attic-node install`, or end its pushes with `sudo attic-node install --no-push`"
+            });
         }
         let (begun, derivations) = unbounded_channel();
         let (stop, stopped) = oneshot::channel();

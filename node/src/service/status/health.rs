@@ -158,7 +158,7 @@ pub(crate) fn shadowed_cache_problem(RenamedCache { from, to }: &RenamedCache) -
 
 pub(crate) fn dropped_cache_problem(cache: &str) -> Problem {
     let title = "Nix no longer uses a cache that was destroyed and made again";
-    let hint = "To trust its new key, run `sudo attic-node use CACHE --system` on that machine. To do without it, delete `dropped-caches` in the data directory.";
+    let hint = "To trust its new key, run `attic-node use CACHE --system` on the node's machine. To do without it, delete `dropped-caches` in the data directory.";
     Warning.of(title, cache, hint)
 }
 
@@ -386,7 +386,7 @@ fn check_bucket(status: &NodeStatus) -> Option<Problem> {
     let check = "Run `attic-node s3 check`. New paths wait on the nodes meanwhile.";
     if status.cluster.is_none() {
         let title = "The bucket is not used, because this node is in no cluster";
-        let hint = "Join one, or run `attic-node cluster init`. To rebuild a lost cluster from the bucket, run `sudo attic-node cluster restore --from-s3 FILE` instead.";
+        let hint = "Join one, or run `attic-node cluster init`. To rebuild a lost cluster from the bucket, run `attic-node cluster restore --from-s3 FILE` instead.";
         Some(Warning.of(title, cause, hint))
     } else if !bucket.reachable {
         Some(Warning.of("The bucket cannot be reached", cause, check))
@@ -535,7 +535,7 @@ fn check_collection(gc: &GcStatus, bucket: Option<&BucketView>) -> Option<Proble
 /// Warns from two minutes on. `ahead` is the number of seconds by which this node's clock is ahead of the members'.
 pub(crate) fn check_clock(ahead: i64) -> Option<Problem> {
     let title = format!("The node's clock is {} the members'", ClockOffset(ahead));
-    let hint = "Run `sudo timedatectl set-ntp true` on the machine that is wrong.";
+    let hint = "Turn on time synchronisation (NTP) on the machine that is wrong.";
     (ahead.unsigned_abs() >= 120).then(|| Warning.of(title, "", hint))
 }
 

@@ -122,6 +122,11 @@ fn a_join_by_hand_reports_no_fault_with_nixpkgs_with_newer_nix() {
     assert!(!joined.stderr.contains('❌'), "{joined}");
     wait_for_output(nixos.user("attic-node doctor"), PROVEN);
     wait_for_output(nixos.root("attic-node doctor team"), "privateCaches");
+    nixos.root_ok("systemctl set-environment http_proxy=http://127.0.0.1:9");
+    wait_for_output(
+        nixos.root("attic-node doctor --dry-run"),
+        "networking.proxy.noProxy",
+    );
 }
 
 /// With `nix.enable = false`, the module generates its own files, and nix.conf stays the owner's.
