@@ -290,7 +290,9 @@ pub enum BucketError {
         /// The right region if the server has named it in a header, and else the server's error message.
         detail: String,
     },
-    #[error("there is no bucket {bucket}")]
+    #[error(
+        "there is no bucket {bucket}; check its name, and that the endpoint does not include it"
+    )]
     NoBucket { bucket: String },
     /// The clocks of this machine and of the server are too far apart for signatures.
     #[error(

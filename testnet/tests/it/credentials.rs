@@ -72,6 +72,7 @@ fn a_node_serves_without_its_key_and_uses_the_bucket_once_that_is_back_with_gara
             node.run_ok(&["status"]).stdout.contains(name)
         });
         if !key_files.is_empty() {
+            node.run(&["s3", "gc"]).fails().prints(name);
             node.run_ok(&["config", "check"]).prints(name);
         }
 

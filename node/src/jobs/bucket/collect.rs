@@ -137,12 +137,15 @@ impl BucketCollector {
     ) -> Result<BucketGcReply, Failure> {
         let started = Instant::now();
         let bucket = &self.writer.bucket;
-        // Any response shows that the bucket is reachable, even an error.
-        let response = timeout(PROBE_TIMEOUT, bucket.probe()).await;
-        if matches!(response, Err(_) | Ok(Err(BucketError::Unreachable { .. }))) {
-            let name = &bucket.name;
-            let message = format!("{name} does not answer; `attic-node status` has the cause");
-            return Err(Failure::new(ErrorKind::BucketFailed, message));
+        match timeout(PROBE_TIMEOUT, bucket.probe()).await {
+            Err(_) => {
+                let name = &bucket.name;
+                let message = format!("{name} does not answer; `attic-node status` has the cause");
+                return Err(Failure::new(ErrorKind::BucketFailed, message));
+            }
+            Ok(Err(error @ BucketError::Unreachable { .. })) => return Err(bucket_failure(&error)),
+            // Any response shows that the bucket is reachable, even an error.
+            Ok(_) => {}
         }
         if !request.dry_run {
             self.checker.require_passed_check().await?;

@@ -265,6 +265,8 @@ fn classify(
             BucketError::Denied { bucket, reason }
         }
         404 if is_object => BucketError::NotFound { key },
+        // If the endpoint ends in the bucket's name, the server takes a listing for the request of an object.
+        404 if target.operation == BucketOp::List => BucketError::NoBucket { bucket },
         416 => truncated(target, response.content_range.as_deref()),
         _ => other(target, response.reason()),
     })
@@ -419,6 +421,7 @@ mod tests {
             (Delete, 404, "", None, "NotFound"),
             (Get, 404, "NoSuchBucket", None, "NoBucket"),
             (List, 404, "NoSuchBucket", None, "NoBucket"),
+            (List, 404, "NoSuchKey", None, "NoBucket"),
             (Put, 404, "", None, "Other"),
             (Get, 403, "InvalidObjectState", None, "Archived"),
             (Get, 403, "SignatureDoesNotMatch", None, "Denied"),
