@@ -301,8 +301,8 @@ impl Ui {
 /// and the membership outlasts the expiry.
 fn validity((not_after, is_lasting): (u64, bool)) -> String {
     let end = date(not_after);
-    if is_lasting && not_after < unix_now() {
-        format!("not renewed since {end}, which only members of version 0.1.0 mind")
+    if is_lasting {
+        "valid, and the membership does not expire".to_owned()
     } else if not_after < unix_now() {
         format!("expired at {end}: only an administrator lets this one in, and renews it")
     } else {

@@ -140,7 +140,7 @@ fn print(ui: &Ui, cluster: &ClusterView) -> Result<()> {
     // A terminal gets friendlier text. The output for a pipe stays as scripts expect it.
     if ui.data_screen().is_some() && revoked.is_none() && !cluster.forked {
         members = connected_text(cluster.connected, cluster.members);
-        if cluster.certificate_expires >= unix_now() {
+        if !cluster.lasting && cluster.certificate_expires >= unix_now() {
             certificate.push_str("; renewed automatically");
         }
     }

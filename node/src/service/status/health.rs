@@ -246,16 +246,12 @@ fn check_copies(cluster: &ClusterStatus) -> Option<Problem> {
     is_backlog.then(|| Notice.of(title, detail, "Leave the node running."))
 }
 
-/// Reports a bucket that no keeper uses. Unless a keeper has gone, the cluster may have given it up on purpose.
+/// Reports a bucket whose keeper has gone. If a keeper has only dropped its `[s3]`, the bucket was given up, and the
+/// paths that only it had are reported as lost.
 fn check_keeper(cluster: &ClusterStatus) -> Option<Problem> {
-    let severity = if cluster.former_keepers > 0 {
-        Warning
-    } else {
-        Notice
-    };
     let title = "The cluster has paths in a bucket, but no keeper with a bucket";
     let hint = "Unless you have given the bucket up, add its `[s3]` section on an administrator, and restart that node.";
-    cluster.lacks_keeper.then(|| severity.of(title, "", hint))
+    (cluster.lacks_keeper && cluster.former_keepers > 0).then(|| Warning.of(title, "", hint))
 }
 
 fn check_unchecked_paths(cluster: &ClusterStatus) -> Option<Problem> {
@@ -361,7 +357,7 @@ fn check_absent_members(peers: &[PeerView]) -> Option<Problem> {
     };
     let was_reached = |peer: &&PeerView| peer.temporary || peer.last_seen.is_some();
     if severity == Notice && peers.iter().all(was_reached) {
-        let hint = "That is fine while it is off. If it is on, see docs/troubleshooting.md.";
+        let hint = "That is fine while a machine is off or travelling, including this one. Otherwise see docs/troubleshooting.md.";
         return Some(severity.of(title, absent.join(", "), hint));
     }
     let hint = "If such a machine is on, check that its node runs and that firewalls pass its `mesh.listen`, by default TCP port 7746. If it comes and goes, a tunnel may drop large packets.";

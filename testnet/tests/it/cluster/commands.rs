@@ -89,7 +89,7 @@ fn info_shows_the_cluster() {
         "Name: office",
         node.as_str(),
         "Role: keeper, administrator",
-        "Certificate: valid until ",
+        "Certificate: valid, and the membership does not expire",
         "Members: 2 (2 connected)",
         "Cache: main (public, read and write)",
         "Paths: 0",

@@ -27,7 +27,7 @@ fn a_running_node_is_given_its_next_certificate_in_time() {
     });
     assert_eq!(cluster.connected(0), [cluster[1].id()]);
     let info = cluster[1].run_ok(&["cluster", "info"]);
-    info.prints("Certificate: valid until");
+    info.prints("Certificate: valid, and the membership does not expire");
 }
 
 /// Certificates are not renewed while the issuer is down. Expired nodes report that, keep serving,
@@ -70,7 +70,7 @@ fn an_expired_node_reports_it_and_recovers_with_the_issuer() {
     for node in [1, 2] {
         assert!(cluster[node].view().certificate_expires > now() + MONTH / 2);
         let status = cluster[node].run_ok(&["status"]);
-        status.prints("Certificate: valid until");
+        status.prints("Certificate: valid, and the membership does not expire");
     }
 }
 
