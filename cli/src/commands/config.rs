@@ -29,18 +29,24 @@ pub(super) fn run(context: &Context, subcommand: &ConfigCommand) -> Result<()> {
             let config = layers.validate()?;
             warn_of_unknown_caches(ui, &config);
             warn_of_patterns(ui, &config);
-            for UnmetPrerequisite { problem, .. } in unmet_prerequisites(&config) {
+            let unmet = unmet_prerequisites(&config);
+            let key_fault = bucket_key_fault(&config);
+            for UnmetPrerequisite { problem, .. } in &unmet {
                 ui.warn(format_args!(
                     "{}: {}. {}",
                     problem.title, problem.detail, problem.remedy
                 ));
             }
-            if let Some(fault) = bucket_key_fault(&config) {
+            if let Some(fault) = &key_fault {
                 ui.warn(format_args!(
                     "the node cannot use the bucket until it can read its access key: {fault}"
                 ));
             }
             match layers.file() {
+                // The node starts all the same, and uses each address or file once it works.
+                _ if !unmet.is_empty() || key_fault.is_some() => {
+                    ui.note("⚠️ the node can start, but what the warnings name needs attention")
+                }
                 Some(file) => ui.note(format_args!("✅ {} is valid", file.display())),
                 None => ui.note("✅ no configuration file; the defaults are valid"),
             }

@@ -19,6 +19,8 @@ fn assert_reported(node: &TestNode, key: &str, title: &str, is_unmet: bool) {
         let outcome = node.run(command);
         assert_eq!(outcome.to_string().contains(title), is_unmet, "{outcome}");
     }
+    let check = node.run_ok(&["config", "check"]);
+    assert_eq!(check.stderr.contains('✅'), !is_unmet, "{check}");
     let metric = format!("attic_node_unmet_prerequisites{{key=\"{key}\"}}");
     assert_eq!(node.metric(&metric), Some(f64::from(u8::from(is_unmet))));
 }
