@@ -14,7 +14,7 @@ use crate::client::Client;
 use crate::commands::import::report::ImportReport;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
-use crate::format::{chain, count};
+use crate::format::chain;
 use crate::import::static_cache::{ImportTrust, StaticCache};
 use crate::import::{NarSource, SourcePaths};
 use crate::nix::program::NixRunError;
@@ -92,12 +92,16 @@ async fn import_nix_cache(context: &Context, args: ImportNixCacheArgs) -> Result
         import.begin_cache(&destination.cache, "there", paths)?;
         import.import_paths(&destination, found).await?;
     }
-    if !absent.is_empty() {
-        import.ui.warn(format_args!(
-            "{} that these refer to is not in {}: Nix needs another substituter for that",
-            count(absent.len() as u64, "path"),
-            args.from
-        ));
+    // Each lookup is a request, and most sources lack all of nixpkgs, so the first missing path ends the search.
+    for hash in absent {
+        let cache = &destination.cache;
+        if !matches!(import.client.path(cache, hash).await, Ok(Some(_))) {
+            import.ui.warn(format_args!(
+                "these refer to paths that are neither in {} nor in \"{cache}\", such as {hash}: Nix needs another substituter for those",
+                args.from
+            ));
+            break;
+        }
     }
     import.report.finish()
 }

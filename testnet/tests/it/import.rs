@@ -485,6 +485,22 @@ fn a_directory_of_narinfos_is_imported_completely() {
 }
 
 #[test]
+fn a_reference_is_reported_only_if_the_cache_lacks_it_too() {
+    let cache = StaticCache::serve("migrated-partial-1");
+    let paths = chain("migrated-partial", 2);
+    cache.add(&[&paths[1]], "none");
+    let narinfo = format!("{}.narinfo", hash_part(&paths[0]));
+    fs::remove_file(cache.directory().join(narinfo)).expect("lose a narinfo");
+    let node = TestNode::start();
+    let directory = cache.directory().display().to_string();
+    let args = ["import", "nix-cache", &directory];
+    node.run_ok(&args).prints("needs another substituter");
+    node.push(&[&paths[0]]).succeeds();
+    let again = node.run_ok(&args);
+    assert!(!again.stderr.contains("another substituter"), "{again}");
+}
+
+#[test]
 fn a_directory_is_found_by_its_url_and_must_be_a_cache() {
     let node = TestNode::start();
     let nix = NixClient::empty();
