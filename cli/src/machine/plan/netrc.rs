@@ -27,7 +27,7 @@ pub(super) fn write(
                 && observed.netrc(&new.file).has_other_entry(host)
             {
                 steps.push(SetupStep::Warn(format!(
-                    "{} has another entry for {host}, which Nix no longer uses until `unuse`",
+                    "{} has another entry for {host}, which Nix no longer uses until `unuse`; the new token may only pull, so give a `nix copy --to` that host, as in a hook, `--option netrc-file FILE` with that entry",
                     new.file.path().display()
                 )));
             }

@@ -73,7 +73,13 @@ fn nix_reads_a_private_cache_whatever_its_netrc_contained() {
             fs::write(setup.netrc(), text).expect("write netrc");
         }
         assert!(!setup.can_read("a"));
-        setup.run(&["use", "a"], "").prints("✅ Nix substitutes");
+        let used = setup.run(&["use", "a"], "").prints("✅ Nix substitutes");
+        let is_hidden = before.is_some_and(|text| text.contains("127.0.0.1"));
+        assert_eq!(
+            used.stderr.contains("may only pull, so"),
+            is_hidden,
+            "{used}"
+        );
         assert!(setup.can_read("a"), "{before:?}");
         let mode = setup
             .netrc()
