@@ -94,6 +94,7 @@ async fn metrics(server: AppState, headers: HeaderMap) -> impl IntoResponse {
         gauge.set(unmet.iter().filter(|unmet| unmet.key == *key).count() as u64);
     }
     let cluster = services.cluster.get();
+    let members = status.cluster.as_ref().map_or(0, |cluster| cluster.members);
     // In a large cluster, only the members that should stay connected count as away. In a small one, all others do.
     let away = cluster
         .as_ref()
@@ -104,7 +105,7 @@ async fn metrics(server: AppState, headers: HeaderMap) -> impl IntoResponse {
                 .map(|cluster| cluster.members.saturating_sub(cluster.connected + 1))
         });
     metrics.members_away.set(away.unwrap_or(0));
-    let values = cluster.map_or(ClusterValues::default(), |cluster| cluster.metrics());
+    let values = cluster.map_or(ClusterValues::default(), |cluster| cluster.metrics(members));
     metrics.cluster.set(values.in_order());
     let upstreams = &services.resolver.upstreams;
     upstreams.update_metrics(&server.local.caches);

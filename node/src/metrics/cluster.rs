@@ -62,7 +62,7 @@ macro_rules! cluster_metrics {
 
 cluster_metrics! {
     peers: Current, "Connected nodes of the cluster";
-    members: Current, "Nodes of the cluster";
+    members: Current, "Members of the cluster, without CI jobs";
     path_records: Current, "Number of path records, including removed paths until their author compacts";
     log_segments: Current, "Segments of all logs";
     log_size_bytes: Current, "Bytes of all logs";

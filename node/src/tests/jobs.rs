@@ -10,10 +10,12 @@ use serde_json::json;
 
 use crate::api::PushPlanReply;
 use crate::caches::announced_nar::AnnouncedNar;
+use crate::cluster::paths::sole_copies::SoleCopyFinder;
 use crate::cluster::replica::writer::HasLogWriter;
 use crate::fetch::download::spec::DownloadPurpose;
 use crate::jobs::copies::pulled::evict_pulled;
 use crate::metrics::Origin;
+use crate::service::status::overview::cluster_summary;
 use crate::tests::member::TestMember;
 use crate::tests::world::{noise, until};
 
@@ -63,6 +65,35 @@ async fn is_missing(node: &TestMember, hash: StorePathHash, nar_hash: NarHash) -
     let plan = json!({ "cache": "main", "paths": [{ "hash": hash, "nar_hash": nar_hash }] });
     let reply: PushPlanReply = serde_json::from_value(node.post("/push", plan).await).unwrap();
     reply.missing == [hash]
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_job_is_no_member_and_its_builds_are_not_a_members_own() {
+    let CiJobFixture {
+        office, job, hash, ..
+    } = CiJobFixture::new().await;
+    let main = office.cache_id("main");
+    let summary = cluster_summary(&office.services).unwrap();
+    assert_eq!((summary.members, summary.connected), (1, 0));
+
+    job.until_signer(main).await;
+    until("the job to know that it is one", || {
+        job.cluster().view.is_temporary(job.id())
+    })
+    .await;
+    let (of_job, _) = job.publish("main", 2, noise("app", 1000)).await;
+    assert_eq!(
+        office.final_keep_reply(&job, main, of_job).await,
+        KeepReply::Promised
+    );
+    job.post("/cluster/leave", json!({})).await;
+    let cluster = office.cluster();
+    let cache = office.services.local.caches.find_shared(&main).unwrap();
+    let copies = SoleCopyFinder::for_own_builds(&cluster.parts.promises, cache);
+    until("the job's copy to be gone", || copies.is_only_here(of_job)).await;
+    let own = copies.sample_only_here(&[hash, of_job]).paths;
+    let own: Vec<_> = own.iter().map(|(version, _)| version.hash).collect();
+    assert_eq!(own, [hash]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

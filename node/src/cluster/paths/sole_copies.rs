@@ -17,6 +17,7 @@ pub(crate) struct SoleCopyFinder<'a> {
     pub(crate) cache: SharedCache,
     pub(crate) members: CacheMembers,
     upstream_keys: UpstreamKeys,
+    skips_job_builds: bool,
 }
 
 /// The first matching paths of a list, with the sizes of their NARs.
@@ -33,7 +34,19 @@ impl SoleCopyFinder<'_> {
             promises,
             members: promises.copy_counter(cache.id).members,
             upstream_keys: UpstreamKeys::all_for_cache(&cache.view()),
+            skips_job_builds: false,
             cache,
+        }
+    }
+
+    /// Like `new`, but the samples leave out the builds that this node has only taken over from a CI job.
+    pub(crate) fn for_own_builds(
+        promises: &PromiseLedger,
+        cache: SharedCache,
+    ) -> SoleCopyFinder<'_> {
+        SoleCopyFinder {
+            skips_job_builds: true,
+            ..SoleCopyFinder::new(promises, cache)
         }
     }
 
@@ -73,6 +86,21 @@ impl SoleCopyFinder<'_> {
         let view = &self.promises.context.view;
         self.stored_info(hash)
             .or_else(|| Some(view.unverified_path(self.cache.id, hash)?.info))
+    }
+
+    /// Returns whether only CI jobs other than this node have pushed the path.
+    fn is_job_build(&self, hash: &StorePathHash) -> bool {
+        let context = &self.promises.context;
+        let pushers = match context.local.store.path(&self.cache.name, hash) {
+            Ok(Some(row)) => row.pushers,
+            Ok(None) | Err(_) => {
+                let record = context.view.unverified_path(self.cache.id, hash);
+                record.map(|record| record.pushers).unwrap_or_default()
+            }
+        };
+        !pushers.is_empty()
+            && !pushers.contains(context.me.as_bytes())
+            && pushers.iter().all(|pusher| pusher.is_job)
     }
 
     /// Returns the sorted closure of `roots`, as far as the cache knows their references.
@@ -119,6 +147,7 @@ impl SoleCopyFinder<'_> {
             if self.copy_status(*hash) == status
                 && let Some(info) = find(self, hash)
                 && !self.is_upstream(&info)
+                && !(self.skips_job_builds && self.is_job_build(hash))
             {
                 sample.paths.push((PathVersion::of(&info), info.nar_size));
             }

@@ -38,7 +38,7 @@ pub(crate) fn find_shortfalls(promises: &PromiseLedger) -> ShortfallSummary {
     let shared = promises.context.local.caches.shared();
     let caches: Vec<SoleCopyFinder<'_>> = shared
         .into_iter()
-        .map(|cache| SoleCopyFinder::new(promises, cache))
+        .map(|cache| SoleCopyFinder::for_own_builds(promises, cache))
         .filter(SoleCopyFinder::is_replicated)
         .collect();
     let mut shortfalls = ShortfallSummary::default();

@@ -6,7 +6,8 @@ use crate::metrics::cluster::ClusterValues;
 use crate::service::cluster::Cluster;
 
 impl Cluster {
-    pub(crate) fn metrics(&self) -> ClusterValues {
+    /// `members` is their number as `status` counts it.
+    pub(crate) fn metrics(&self, members: u64) -> ClusterValues {
         let (stats, segments, bytes) = self.view.sizes();
         let counters = *self.counters.borrow();
         let status = self.context.network.status();
@@ -18,7 +19,7 @@ impl Cluster {
         let promises = &self.parts.promises;
         ClusterValues {
             peers: status.peers.len() as u64,
-            members: stats.logs as u64,
+            members,
             path_records: stats.paths as u64,
             log_segments: segments,
             log_size_bytes: bytes,

@@ -43,7 +43,7 @@ pub(crate) fn find_all(
     // The queue is counted only once, although every cache passes for its target while that is unknown.
     let mut queued = Some(Vec::from_iter(queue));
     for cache in services.local.caches.shared() {
-        let copies = SoleCopyFinder::new(&cluster.parts.promises, cache);
+        let copies = SoleCopyFinder::for_own_builds(&cluster.parts.promises, cache);
         if !copies.is_replicated() {
             continue;
         }
@@ -102,7 +102,10 @@ pub(crate) fn find_awaited(
     let (cache, cluster) = services
         .as_shared(cache)
         .ok_or_else(|| impossible(&format!("cache {name} is not shared with the cluster")))?;
-    let copies = SoleCopyFinder::new(&cluster.parts.promises, cache);
+    let copies = match hashes {
+        Some(_) => SoleCopyFinder::new(&cluster.parts.promises, cache),
+        None => SoleCopyFinder::for_own_builds(&cluster.parts.promises, cache),
+    };
     if copies.members.copy_recipients().next().is_none() && !cluster.view.has_bucket() {
         return Err(impossible(&format!(
             "there is no bucket, and no other member takes the paths of {name}; see the members' rights, \

@@ -214,7 +214,7 @@ pub(crate) async fn cluster_view(services: &Arc<Services>) -> Result<ClusterView
         issuer: cluster.members.is_admin(),
         keeper: certified == Some(MemberRole::Keeper),
         members: count_members(&cluster),
-        connected: cluster.context.network.peers().len() as u64,
+        connected: connected_members(&cluster).len() as u64,
         addresses: addresses.iter().map(ToString::to_string).collect(),
         taken_port,
         caches: caches.collect(),
@@ -237,7 +237,6 @@ fn is_forked(cluster: &Cluster) -> bool {
 /// Summarises the cluster; `None` outside one. An administrator counts only once its certificate has that right.
 pub(crate) fn cluster_summary(services: &Services) -> Option<ClusterStatus> {
     let cluster = services.cluster.get()?;
-    let status = cluster.context.network.status();
     let known = cluster.members.view();
     let mut admins = BTreeSet::from_iter(cluster.view.admins());
     admins.retain(|node| !cluster.view.has_pending_rights(*node));
@@ -251,7 +250,7 @@ pub(crate) fn cluster_summary(services: &Services) -> Option<ClusterStatus> {
     Some(ClusterStatus {
         name: cluster.name.clone(),
         members: count_members(&cluster),
-        connected: status.peers.len() as u64,
+        connected: connected_members(&cluster).len() as u64,
         banned: cluster.context.banned_count(),
         renamed: renamed_caches(services),
         certificate_expires: cluster.members.certificate_expires(),
@@ -338,12 +337,21 @@ fn lapsing_members(cluster: &Cluster) -> Vec<String> {
         .collect()
 }
 
-/// Number of members. This node counts even before its log shows it, unless it is excluded (revoked or forked).
+/// Number of members, without other nodes' CI jobs. This node counts even before its log shows it, unless it is
+/// excluded (revoked or forked).
 fn count_members(cluster: &Cluster) -> u64 {
-    let known = cluster.view.members();
-    let is_counted = known.iter().any(|member| member.node == cluster.context.me)
-        || cluster.view.is_excluded(cluster.context.me);
+    let me = cluster.context.me;
+    let mut known = cluster.view.members();
+    known.retain(|member| member.node == me || !cluster.view.is_temporary(member.node));
+    let is_counted = known.iter().any(|member| member.node == me) || cluster.view.is_excluded(me);
     known.len() as u64 + u64::from(!is_counted)
+}
+
+/// The other members that are connected, without CI jobs.
+fn connected_members(cluster: &Cluster) -> Vec<NodeId> {
+    let mut nodes = cluster.context.network.peer_ids();
+    nodes.retain(|node| !cluster.view.is_temporary(*node));
+    nodes
 }
 
 /// Lists the cluster's caches that have another name here, because their original one (`founded_as`) was taken.
