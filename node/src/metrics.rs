@@ -48,6 +48,7 @@ pub(crate) struct Metrics {
     pub(crate) builds: BuildMetrics,
     pub(crate) connections: Gauge,
     pub(crate) members_away: ScrapedGauge,
+    pub(crate) members_with_problems: ScrapedGauge,
     /// It is 1 while the replication of the members' logs is stuck.
     pub(crate) logs_stalled: ScrapedGauge,
     /// For each configuration key, how many of the addresses and files that it names cannot be used.
@@ -197,6 +198,11 @@ impl Metrics {
                 "Connections closed at the limit",
             ),
             members_away: register(registry, "members_away", "Members that are not connected"),
+            members_with_problems: register(
+                registry,
+                "members_with_problems",
+                "Other connected members that report an error or a warning; only an administrator counts them",
+            ),
             logs_stalled: register(
                 registry,
                 "logs_stalled",

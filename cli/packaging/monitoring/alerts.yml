@@ -23,6 +23,13 @@ groups:
         annotations:
           summary: The cache works, but is degraded
           description: Run `sudo attic-node status` on the machine, which names the cause and the remedy.
+      - alert: AtticNodeMemberProblems
+        expr: attic_node_members_with_problems > 0
+        for: 30m
+        labels: { severity: warning }
+        annotations:
+          summary: Another member reports a problem
+          description: Run `sudo attic-node peers` on this administrator, which names the member.
       # A single large push dominates the long trend for hours, so the last hour must show the same.
       - alert: AtticNodeDiskFills
         expr: >-

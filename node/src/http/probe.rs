@@ -15,6 +15,7 @@ use crate::http::state::HttpServer;
 use crate::metrics::cluster::ClusterValues;
 use crate::service::prerequisites::unmet_prerequisites;
 use crate::service::state::probes::ProbeFreshness;
+use crate::service::status::health_reports::count_members_with_problems;
 use crate::service::status::key_trust::untrusted_keys;
 use crate::service::status::overview::status_with_stalls;
 use crate::service::status::stalls::StalledWork;
@@ -105,6 +106,8 @@ async fn metrics(server: AppState, headers: HeaderMap) -> impl IntoResponse {
                 .map(|cluster| cluster.members.saturating_sub(cluster.connected + 1))
         });
     metrics.members_away.set(away.unwrap_or(0));
+    let with_problems = count_members_with_problems(services).await;
+    metrics.members_with_problems.set(with_problems);
     let values = cluster.map_or(ClusterValues::default(), |cluster| cluster.metrics(members));
     metrics.cluster.set(values.in_order());
     let upstreams = &services.resolver.upstreams;

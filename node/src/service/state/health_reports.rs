@@ -39,20 +39,29 @@ impl PeerHealthReports {
             }
             None => drop(entries.remove(&node)),
         }
-        entries.retain(|_, entry| entry.is_awaited || entry.recent().is_some());
+        entries.retain(|_, entry| entry.is_awaited || entry.recent(KEPT_FOR).is_some());
     }
 
     pub(crate) fn latest_report(&self, node: &NodeId) -> Option<HealthReport> {
-        self.0.lock().get(node)?.recent().cloned()
+        self.0.lock().get(node)?.recent(AGE_MAX).cloned()
+    }
+
+    /// Whether the last report had problems. It may be old, since a slow member's arrives only after each scrape.
+    pub(crate) fn has_reported_problems(&self, node: &NodeId) -> bool {
+        let entries = self.0.lock();
+        let report = entries.get(node).and_then(|entry| entry.recent(KEPT_FOR));
+        report.is_some_and(|report| !report.problems.is_empty())
     }
 }
 
 impl PeerReportSlot {
-    fn recent(&self) -> Option<&HealthReport> {
+    fn recent(&self, age_max: Duration) -> Option<&HealthReport> {
         let (at, report) = self.latest.as_ref()?;
-        (at.elapsed() < AGE_MAX).then_some(report)
+        (at.elapsed() < age_max).then_some(report)
     }
 }
 
-/// Reports are kept this long, so that one that came too late for one listing serves the next.
+/// Reports are listed for this long, so that one that came too late for one listing serves the next.
 const AGE_MAX: Duration = Duration::from_secs(15);
+/// Longer than the usual intervals between two scrapes of the metrics.
+const KEPT_FOR: Duration = Duration::from_secs(10 * 60);

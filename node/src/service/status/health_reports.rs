@@ -1,6 +1,6 @@
 //! Collects each connected member's report on its own health for an administrator, and replies to such requests.
 //!
-//! Members are queried only when a user lists the peers, so an idle cluster sends nothing for this.
+//! Members are queried only when the peers are listed or the metrics are read, so an idle cluster sends nothing for this.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -18,6 +18,7 @@ use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::service::state::probes::ProbeFreshness;
 use crate::service::status::overview;
+use crate::service::status::peers::peer_views;
 use crate::sys::task::spawn;
 
 /// Sets each peer's `verdict` to its report, if that arrives in time. Does nothing unless this is an administrator.
@@ -53,6 +54,25 @@ pub(crate) async fn add_reports(services: &Arc<Services>, peers: &mut [PeerView]
             peer.verdict = services.health_reports.latest_report(&peer.node);
         }
     }
+}
+
+/// Counts the other connected members that report an error or a warning. It is 0 unless this is an administrator.
+pub(crate) async fn count_members_with_problems(services: &Arc<Services>) -> u64 {
+    let cluster = services.cluster.get();
+    if !cluster.is_some_and(|cluster| cluster.members.is_admin()) {
+        return 0;
+    }
+    let reports = &services.health_reports;
+    let mut members = services.blocking(|services| peer_views(services)).await;
+    members.retain(|peer| peer.state == PeerState::Connected && !peer.temporary);
+    let nodes: Vec<NodeId> = members.iter().map(|peer| peer.node).collect();
+    // Anybody can read the metrics, so a member with a recent report is not asked again.
+    members.retain(|peer| reports.latest_report(&peer.node).is_none());
+    add_reports(services, &mut members).await;
+    let unhealthy = nodes
+        .iter()
+        .filter(|node| reports.has_reported_problems(node));
+    unhealthy.count() as u64
 }
 
 /// Replies with this node's report. Returns `None` if the requester is not an administrator.

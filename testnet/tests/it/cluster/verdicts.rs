@@ -30,6 +30,9 @@ fn only_an_administrator_sees_a_members_problems_and_the_total_savings() {
                 .stderr
                 .contains("Saved on 3 machines, without 1 member that did not answer: 2 builds")
     });
+    let with_problems = |node: usize| cluster[node].metric("attic_node_members_with_problems");
+    until("the metric", || with_problems(0) == Some(1.0));
+    assert_eq!(with_problems(2), Some(0.0));
     run_on_terminal(&cluster[0].cli().command(&["peers"])).prints("HEALTH");
     assert!(
         !cluster[0]
