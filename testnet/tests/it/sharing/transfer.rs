@@ -247,6 +247,13 @@ fn the_nix_store_is_searched_only_once_the_link_turns_out_to_be_slow() {
     sharing.await_status(2, |status| status.offer.paths == 2);
     sharing.nodes[0].push(&updates).succeeds();
     sharing.nodes.wait_listed(2);
+    // A link with a round trip of 5 ms counts as slow until it is measured, and a busy processor delays the first pings.
+    let holder = sharing.nodes[0].id();
+    until("a quick ping over the cable", || {
+        let peer = sharing.nodes.peer(2, &holder);
+        peer.and_then(|peer| peer.rtt_ms)
+            .is_some_and(|rtt| rtt < 5.0)
+    });
 
     sharing.nodes[2].read_complete(&updates[0]);
     // A search before the first chunk would have found them all.
