@@ -38,6 +38,8 @@ struct CurrentAccessKey {
     refreshed_at: Option<Instant>,
     /// Whether that query failed.
     has_failed: bool,
+    /// Whether the source gave the key after its expiry. EC2 does so during an outage, and S3 still accepts that key.
+    is_overdue: bool,
 }
 
 /// A source of access keys cannot be read, or has something other than a key.
@@ -134,10 +136,11 @@ impl S3Credentials {
     pub(super) async fn key(&self) -> Result<Key, SdkError> {
         let mut slot = self.current.lock().await;
         if let Some(current) = &mut *slot
-            && !current.expires_within(Duration::ZERO)
+            && (current.is_overdue || !expires_within(&current.key, Duration::ZERO))
         {
-            if current.expires_within(RENEW_BEFORE) {
-                self.refresh_key(current).await;
+            if expires_within(&current.key, RENEW_BEFORE) {
+                self.refresh_key(current, TEMPORARY_REFRESH_INTERVAL_MIN)
+                    .await;
             }
             return Ok(current.key.clone());
         }
@@ -147,6 +150,7 @@ impl S3Credentials {
             replaced_at: None,
             refreshed_at: None,
             has_failed: false,
+            is_overdue: expires_within(&key, Duration::ZERO),
         });
         Ok(key)
     }
@@ -159,17 +163,19 @@ impl S3Credentials {
             return false;
         };
         if current.replaced_at < Some(began) {
-            self.refresh_key(current).await;
+            let pause = if current.key.expiry().is_some() && !current.is_overdue {
+                TEMPORARY_REFRESH_INTERVAL_MIN
+            } else {
+                REFRESH_INTERVAL_MIN
+            };
+            self.refresh_key(current, pause).await;
         }
         current.replaced_at >= Some(began)
     }
 
-    /// Queries the source for a new key. If that fails, the old key stays, as it may still work for other requests.
-    async fn refresh_key(&self, current: &mut CurrentAccessKey) {
-        let pause = match current.key.expiry() {
-            Some(_) => TEMPORARY_REFRESH_INTERVAL_MIN,
-            None => REFRESH_INTERVAL_MIN,
-        };
+    /// Queries the source for a new key, at most once in `pause`. If that fails, the old key stays, as it may still
+    /// work for other requests.
+    async fn refresh_key(&self, current: &mut CurrentAccessKey, pause: Duration) {
         if current.refreshed_at.is_some_and(|at| at.elapsed() < pause) {
             return;
         }
@@ -187,6 +193,7 @@ impl S3Credentials {
         if let Ok(key) = found
             && key != current.key
         {
+            current.is_overdue = expires_within(&key, Duration::ZERO);
             current.key = key;
             current.replaced_at = Some(Instant::now());
         }
@@ -208,11 +215,9 @@ impl fmt::Debug for S3Credentials {
     }
 }
 
-impl CurrentAccessKey {
-    fn expires_within(&self, time: Duration) -> bool {
-        let expiry = self.key.expiry();
-        expiry.is_some_and(|end| end <= SystemTime::now() + time)
-    }
+fn expires_within(key: &Key, time: Duration) -> bool {
+    key.expiry()
+        .is_some_and(|end| end <= SystemTime::now() + time)
 }
 
 fn new_access_key(key_id: &str, secret: &str) -> Key {
@@ -230,3 +235,25 @@ const SOURCE_TIME_MAX: Duration = Duration::from_secs(10);
 const REFRESH_INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// The same for a key that expires, whose source is a server or a program.
 const TEMPORARY_REFRESH_INTERVAL_MIN: Duration = Duration::from_secs(20);
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicU32, Ordering};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_source_of_an_expired_key_is_not_queried_for_each_request() {
+        let queries = Arc::new(AtomicU32::new(0));
+        let counter = Arc::clone(&queries);
+        let credentials = S3Credentials::from_source(move || {
+            counter.fetch_add(1, Ordering::Relaxed);
+            let key = Key::new("id", "secret", None, Some(SystemTime::UNIX_EPOCH), "test");
+            future::ProvideCredentials::ready(Ok(key))
+        });
+        for _ in 0..100 {
+            assert_eq!(credentials.key().await.unwrap().access_key_id(), "id");
+        }
+        assert_eq!(queries.load(Ordering::Relaxed), 2);
+    }
+}
