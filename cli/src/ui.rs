@@ -19,6 +19,7 @@ use serde::Serialize;
 use self::escape::multiline;
 use self::table::Column;
 use self::terminal_size::TerminalSize;
+use self::waiting::{LINE_INTERVAL, NOTICE_AFTER};
 use crate::args::flags::ConfirmArgs;
 use crate::client::ClientError;
 use crate::exit::{CliError, Result};
@@ -83,19 +84,14 @@ impl Ui {
         self.colour
     }
 
-    /// On a terminal, shows a spinner with the elapsed time until the guard is dropped.
+    /// Shows a spinner with the elapsed time until the guard is dropped. Without a terminal, prints a line every 30 s.
     pub(crate) fn wait(&self, step: &'static str) -> Spinner {
-        Spinner::new(&self.bars, step)
+        Spinner::new(self, step, LINE_INTERVAL)
     }
 
-    /// Like [`Ui::wait`]. Without a terminal, the step is printed as a line once it takes long.
+    /// Like [`Ui::wait`], with the first line after a few seconds.
     pub(crate) fn wait_with_notice(&self, step: &'static str) -> Spinner {
-        let mut waiting = self.wait(step);
-        if !self.terminal {
-            let ui = self.clone();
-            waiting.announce_if_slow(move || ui.note(format_args!("{step}…")));
-        }
-        waiting
+        Spinner::new(self, step, NOTICE_AFTER)
     }
 
     pub(crate) fn shell(&self) -> &ShellContext {

@@ -25,7 +25,9 @@ pub(super) async fn run(context: &Context, args: &LeaveArgs) -> Result<()> {
         force: args.force,
         hand_over_only: false,
     };
+    let waiting = ui.wait("Handing paths over to the members");
     let reply = client.leave(request).await?;
+    drop(waiting);
     if args.json.json {
         ui.json(&reply)?
     } else {

@@ -159,10 +159,12 @@ async fn hand_over(service: &Context) -> Result<()> {
         hand_over_only: true,
         ..LeaveRequest::default()
     };
+    let waiting = service.ui.wait("Handing paths over to the members");
     let reply = match service.client() {
         Ok(client) => client.leave(request).await,
         Err(error) => return Err(not_handed_over(&chain(&error))),
     };
+    drop(waiting);
     let reply = match reply {
         Err(error) if !error.is(ErrorKind::WouldLosePaths) => {
             return Err(not_handed_over(&chain(&error)));

@@ -14,9 +14,10 @@ use crate::format::{bytes, count};
 use crate::push::{PushEvent, PushObserver, PushProgress};
 use crate::ui::rate::RecentRate;
 use crate::ui::terminal_size::{shorten, width};
+use crate::ui::waiting::LINE_INTERVAL;
 use crate::ui::{Spinner, Ui};
 
-/// Lines on stderr, and a bar below them on a terminal.
+/// Lines on stderr, and a bar below them. Without a terminal, the bar's text is printed every [`LINE_INTERVAL`].
 #[derive(Debug)]
 pub(crate) struct ProgressPrinter {
     ui: Ui,
@@ -29,6 +30,8 @@ pub(crate) struct ProgressPrinter {
 struct PrinterState {
     /// The upload under way.
     bar: Option<(ProgressBar, RecentRate)>,
+    /// The bar's age when its text was last printed.
+    printed_at: Duration,
     paths: u64,
     nar_bytes: u64,
     sent_bytes: u64,
@@ -48,7 +51,7 @@ impl ProgressPrinter {
     }
 
     fn advance(&self, progress: PushProgress, path: Option<&StorePath>) {
-        let mut totals = self.lock_state();
+        let totals = &mut *self.lock_state();
         let (bar, rate) = totals.bar.get_or_insert_with(|| {
             let bar = ProgressBar::new(progress.total).with_style(style());
             (self.ui.bars.add(bar), RecentRate::default())
@@ -56,6 +59,10 @@ impl ProgressPrinter {
         let mut line = rate.advance(bar.elapsed(), progress);
         if let Some(path) = path {
             line.extend([": ", path.name()]);
+        }
+        if bar.is_hidden() && bar.elapsed() >= totals.printed_at + LINE_INTERVAL {
+            totals.printed_at = bar.elapsed();
+            self.ui.note(format_args!("Pushing: {line}"));
         }
         bar.update(|state| {
             state.set_len(progress.total);
@@ -92,6 +99,7 @@ impl ProgressPrinter {
     fn end(&self, sent_bytes: u64) {
         let mut state = self.lock_state();
         state.sent_bytes += sent_bytes;
+        state.printed_at = Duration::ZERO;
         if let Some((bar, _)) = state.bar.take() {
             bar.finish_and_clear();
             self.ui.bars.remove(&bar);
@@ -131,7 +139,7 @@ impl PushObserver for ProgressPrinter {
     }
 
     fn shows_progress(&self) -> bool {
-        self.ui.is_terminal()
+        true
     }
 
     fn summary(&self) -> Option<String> {
@@ -231,7 +239,24 @@ fn style() -> ProgressStyle {
 
 #[cfg(test)]
 mod tests {
+    use indicatif::ProgressDrawTarget;
+
     use super::*;
+
+    #[test]
+    fn an_upload_without_a_bar_prints_a_line_once_in_each_interval() {
+        let ui = Ui::new();
+        ui.bars.set_draw_target(ProgressDrawTarget::hidden());
+        let printer = ProgressPrinter::new(ui, false);
+        let printed_after = |seconds| {
+            if let Some((bar, _)) = &printer.lock_state().bar {
+                bar.set_elapsed(Duration::from_secs(seconds));
+            }
+            printer.advance(PushProgress::default(), None);
+            printer.lock_state().printed_at.as_secs() / 10 * 10
+        };
+        assert_eq!([0, 10, 30, 40, 70].map(printed_after), [0, 0, 30, 30, 70]);
+    }
 
     /// The wording matches attic's.
     #[test]

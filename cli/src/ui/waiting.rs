@@ -5,37 +5,33 @@ use std::thread;
 use std::time::Duration;
 
 use attic_node_core::api::inspect::OperationProgress;
-use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
+use indicatif::{ProgressBar, ProgressStyle};
 use tokio::time::sleep;
 
-/// A spinner or bar. It shows only on a terminal, and disappears when it is dropped.
+use crate::format::elapsed;
+use crate::ui::Ui;
+
+/// A spinner or bar, which disappears when it is dropped. Without a terminal, it prints lines instead.
 #[derive(Debug)]
 pub(crate) struct Spinner {
     bar: ProgressBar,
-    /// Dropping it cancels the line of [`Spinner::announce_if_slow`].
-    announcement: Option<mpsc::Sender<()>>,
+    /// Dropping it ends the lines.
+    _lines: Option<mpsc::Sender<()>>,
 }
 
 impl Spinner {
-    pub(super) fn new(bars: &MultiProgress, step: &str) -> Self {
-        let waiting = Self {
-            bar: bars.add(ProgressBar::new_spinner()),
-            announcement: None,
-        };
+    /// Without a terminal, the first line comes after `silence`.
+    pub(super) fn new(ui: &Ui, step: &str, silence: Duration) -> Self {
+        let bar = ui.bars.add(ProgressBar::new_spinner());
+        let lines = bar.is_hidden().then(|| {
+            let ui = ui.clone();
+            let bar = bar.clone();
+            repeat(silence, LINE_INTERVAL, move || ui.note(plain_line(&bar)))
+        });
+        let waiting = Self { bar, _lines: lines };
         waiting.show(step, 0, 0);
         waiting.bar.enable_steady_tick(TICK);
         waiting
-    }
-
-    /// Calls `announce` if the spinner outlives [`SILENCE_MAX`]. It uses a thread, as the work may block the runtime.
-    pub(super) fn announce_if_slow(&mut self, announce: impl FnOnce() + Send + 'static) {
-        let (sender, ended) = mpsc::channel();
-        self.announcement = Some(sender);
-        thread::spawn(move || {
-            if ended.recv_timeout(SILENCE_MAX) == Err(RecvTimeoutError::Timeout) {
-                announce();
-            }
-        });
     }
 
     /// Shows `step` with a bar of `done` out of `total`, or with only the spinner if `total` is 0, which means unknown.
@@ -72,7 +68,7 @@ impl Spinner {
         };
         tokio::select! {
             outcome = work => outcome,
-            never = watch, if !self.bar.is_hidden() => never,
+            never = watch => never,
         }
     }
 }
@@ -83,5 +79,53 @@ impl Drop for Spinner {
     }
 }
 
-const SILENCE_MAX: Duration = Duration::from_millis(2500);
+/// Calls `print` after `silence` and then every `interval`, until the result is dropped. It uses a thread, as the work
+/// may block the runtime.
+fn repeat(
+    silence: Duration,
+    interval: Duration,
+    print: impl Fn() + Send + 'static,
+) -> mpsc::Sender<()> {
+    let (running, ended) = mpsc::channel();
+    thread::spawn(move || {
+        let mut pause = silence;
+        while ended.recv_timeout(pause) == Err(RecvTimeoutError::Timeout) {
+            print();
+            pause = interval;
+        }
+    });
+    running
+}
+
+fn plain_line(bar: &ProgressBar) -> String {
+    let mut line = format!("{}…", bar.message());
+    if let Some(total @ 1..) = bar.length() {
+        line += &format!(" {}/{total}", bar.position());
+    }
+    if bar.elapsed() >= LINE_INTERVAL {
+        line += &format!(" ({})", elapsed(bar.elapsed().as_secs()));
+    }
+    line
+}
+
+/// How often progress is printed without a terminal. CI services end a job that is silent for long.
+pub(super) const LINE_INTERVAL: Duration = Duration::from_secs(30);
+/// The silence before the first line of a step that is expected to be quick.
+pub(super) const NOTICE_AFTER: Duration = Duration::from_millis(2500);
 const TICK: Duration = Duration::from_millis(100);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lines_repeat_until_the_work_ends() {
+        let (sender, printed) = mpsc::channel();
+        let print = move || sender.send(()).unwrap();
+        let lines = repeat(Duration::ZERO, Duration::from_millis(1), print);
+        assert_eq!(printed.iter().take(3).count(), 3);
+        drop(lines);
+        // The channel closes when the thread ends.
+        while printed.recv().is_ok() {}
+    }
+}

@@ -119,6 +119,7 @@ pub(crate) async fn push_queued(
     let mut gone = 0;
     let mut excluded = 0;
     let mut down_since = None;
+    let mut waiting = None;
     loop {
         let (has_attempts_left, failed) = remaining(&locked.backlog, &targets, retry);
         if !has_attempts_left {
@@ -149,6 +150,11 @@ pub(crate) async fn push_queued(
                 | BatchOutcome::Retry => None,
                 BatchOutcome::Unavailable(_) => down_since.or(Some(Instant::now())),
             };
+            if matches!(outcome, BatchOutcome::Unavailable(_)) {
+                waiting.get_or_insert_with(|| ui.wait("Retrying the push"));
+            } else {
+                waiting = None;
+            }
             // The node is checked once more, since a long upload may break twice although the node was up in between.
             let is_dead = down_since
                 .is_some_and(|since: Instant| since.elapsed() >= retry.outage_max)

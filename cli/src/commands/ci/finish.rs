@@ -187,7 +187,9 @@ async fn wait_for_member(ui: &Ui, client: &Client, deadline: Instant) -> Result<
 /// Leaves the cluster, and fails if paths or realisations are left behind.
 async fn leave_cluster(ui: &Ui, client: &Client) -> Result<()> {
     let name = client.cluster().await?.name;
+    let waiting = ui.wait("Handing the builds over to the members");
     let reply = client.leave(FORCED_LEAVE).await?;
+    drop(waiting);
     show_left(ui, &name, &reply);
     if reply.only_here == 0 && reply.realisations_only_here > 0 {
         let message = "some realisations have reached no member: check that one of version 0.3.0 or later is up while jobs end";
