@@ -102,7 +102,7 @@ in
         RestartSec = "250ms";
         WatchdogSec = 20;
         WatchdogSignal = "SIGKILL";
-        RestartPreventExitStatus = 2;
+        RestartPreventExitStatus = "2 203 216 217 226 228";
         TimeoutStartSec = "infinity";
         User = "attic-node";
         Group = "attic-node";

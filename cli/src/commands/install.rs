@@ -33,7 +33,7 @@ use crate::machine::hook::{self, ForeignHook, HookState};
 use crate::machine::new_caches::NewCachePolicy;
 use crate::machine::service_manager::ServiceManager;
 use crate::machine::setup::{MachineSetup, ServiceGoal};
-use crate::machine::unit::{push_filter, pusher_cache};
+use crate::machine::unit::{forbids_proc_mounts, push_filter, pusher_cache};
 use crate::machine::{LockedMachine, allowed_users, offline, service};
 use crate::nix::NixError;
 use crate::nix::program::NixRunError;
@@ -192,6 +192,7 @@ async fn start_service(
         .map(ToString::to_string)
         .collect();
     desired.service = Some(ServiceGoal::Running);
+    desired.forbids_proc_mounts = forbids_proc_mounts();
     // A stopped push service starts with the node and sends its queue, so `--no-push` or a new filter must apply now.
     if args.no_push && !dry_run {
         desired.pusher = None;

@@ -157,6 +157,7 @@ impl StepRunner<'_> {
                 return Ok(());
             }
             if changes.step(WAIT_FOR_BUILDS) {
+                let _waiting = changes.ui.wait("Nix is building");
                 self.lock.unlock_during(changes.ui, daemon::await_no_builds);
             }
         }
@@ -339,7 +340,11 @@ fn execute(line: &str) -> Result<()> {
 
 fn restart_unit(changes: ChangeReporter, name: &str) -> Result<()> {
     run_command(changes, &format!("systemctl restart {name}")).inspect_err(|_| {
-        let log = output_of("journalctl --identifier attic-node --lines=2 --output=cat");
+        let _ = output_of("journalctl --sync");
+        // The program's own lines, and the errors of systemd, which has another identifier.
+        let log = output_of(&format!(
+            "journalctl --lines=3 --output=cat SYSLOG_IDENTIFIER=attic-node + UNIT={name}.service PRIORITY=3"
+        ));
         changes.ui.notes(log.unwrap_or_default().lines());
     })
 }

@@ -209,7 +209,7 @@ pub(super) const PACKAGED_PROGRAM: &str = "/usr/bin/attic-node";
 pub(crate) const COPIED_PROGRAM: &str = "/usr/local/bin/attic-node";
 /// Links that keep the libraries of [`COPIED_PROGRAM`] from Nix's garbage collector.
 pub(crate) const GC_ROOTS: &str = "/nix/var/nix/gcroots/attic-node";
-/// The drop-in for a moved data directory. It is not part of the node's unit, since that may be the package's.
+/// The drop-in for a moved data directory or a container. It is not in the node's unit, which may be the package's.
 pub(super) const DATA_DROP_IN: &str =
     "/etc/systemd/system/attic-node.service.d/attic-node-data.conf";
 const PACKAGED_UNIT: &str = "/lib/systemd/system/attic-node.service";

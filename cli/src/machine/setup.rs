@@ -54,6 +54,8 @@ pub(crate) struct MachineSetup {
     pub(crate) needs_daemon: Option<bool>,
     /// `None` leaves the service as it is.
     pub(crate) service: Option<ServiceGoal>,
+    /// Whether a running service must do without a `/proc` of its own.
+    pub(crate) forbids_proc_mounts: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

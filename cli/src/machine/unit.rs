@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use attic_node_core::config::nix_conf::system_conf_dir;
 use attic_store::CacheName;
+use rustix::process::geteuid;
 
 use crate::machine::changes::output_of;
 use crate::machine::config_text::excluded_names;
@@ -76,15 +77,36 @@ pub(super) fn pusher_text(
     }
 }
 
-/// The text of [`DATA_DROP_IN`](super::service::DATA_DROP_IN), if the data is outside the node's sandboxed home.
-pub(super) fn data_drop_in(data: &DataDirState) -> Option<String> {
-    let access = access_to(data.moved_to.as_ref()?);
-    let mut text = format!("{MARK} It follows `data-dir`.\n{access}");
-    if data.is_link {
-        // systemd refuses a state directory that is a link, so the setting is cleared.
-        text += "StateDirectory=\n";
+/// The text of [`DATA_DROP_IN`](super::service::DATA_DROP_IN), if the node's sandbox does not fit the machine: the data
+/// is outside its home, or it cannot have a `/proc` of its own.
+pub(super) fn drop_in(data: &DataDirState, forbids_proc_mounts: bool) -> Option<String> {
+    let mut text = String::new();
+    if let Some(dir) = &data.moved_to {
+        text += &format!("{MARK} It follows `data-dir`.\n{}", access_to(dir));
+        if data.is_link {
+            // systemd refuses a state directory that is a link, so the setting is cleared.
+            text += "StateDirectory=\n";
+        }
     }
-    Some(text)
+    if forbids_proc_mounts {
+        text += &format!("{MARK} This container forbids new mounts of /proc.\n{WITHOUT_OWN_PROC}");
+    }
+    (!text.is_empty()).then_some(text)
+}
+
+/// Whether this is a container in which systemd cannot mount a new `/proc` for a service, as in LXC without nesting.
+/// Only root can find that out.
+pub(crate) fn forbids_proc_mounts() -> bool {
+    let runs = |options: &str| {
+        let line = format!("systemd-run --quiet --collect --service-type=oneshot{options} true");
+        output_of(&line).is_some()
+    };
+    geteuid().is_root()
+        && output_of("systemd-detect-virt --container").is_some()
+        && !runs(
+            " -p ProtectControlGroups=true -p ProtectKernelTunables=true -p ProtectProc=invisible",
+        )
+        && runs("")
 }
 
 /// The sections that let a unit wait for this directory and write it, and nothing more.
@@ -170,6 +192,9 @@ pub(super) fn is_job_loaded(job: &str) -> bool {
 const HIDDEN_DIRS: [&str; 5] = ["/home", "/root", "/run/user", "/tmp", "/var/tmp"];
 /// The queue's path as it appears in the templates of [`PUSHER`].
 const USUAL_QUEUE: &str = "/var/lib/attic-node/queue";
+/// Turns off the settings for each of which systemd mounts a new `/proc`.
+const WITHOUT_OWN_PROC: &str =
+    "[Service]\nProtectControlGroups=false\nProtectKernelTunables=false\nProtectProc=default\n";
 const MARK: &str = "# Written by `attic-node install`.";
 
 pub(super) const NODE: ServiceUnit = ServiceUnit {

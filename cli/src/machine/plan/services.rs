@@ -49,7 +49,8 @@ pub(super) fn set_up(
         if data.is_empty {
             steps.extend(data.moved_to.clone().map(SetupStep::CreateDataDir));
         }
-        steps.extend(units.set_data_drop_in(unit::data_drop_in(data)));
+        let drop_in = unit::drop_in(data, desired.forbids_proc_mounts);
+        steps.extend(units.set_data_drop_in(drop_in));
     }
     // Any step so far has changed the configuration, program or account, so the services must restart.
     let needs_restart = !steps.is_empty();
@@ -218,7 +219,7 @@ impl UnitPlanner<'_> {
         text.is_some_and(|text| unit::is_ours(self.manager, &text))
     }
 
-    /// Writes or removes the systemd drop-in that lets the node write a data directory outside its home.
+    /// Writes or removes the systemd drop-in that fits the node's sandbox to its data directory and its container.
     fn set_data_drop_in(&self, text: Option<String>) -> Vec<SetupStep> {
         if self.manager == Launchd || text == self.observed.text(DATA_DROP_IN) {
             return Vec::new();

@@ -1,5 +1,7 @@
 //! Tests `install` and `uninstall`: from a fresh machine to a working cache, and back.
 
+use std::process::Command;
+
 use testnet::machine::DebianContainer;
 use testnet::program::{self, until};
 
@@ -410,4 +412,50 @@ fn doctor_names_an_unused_private_cache_only_to_its_readers() {
     );
     wait_for_output(machine.root_ok("attic-node doctor"), "use team --system");
     assert!(!printed(machine.user("attic-node doctor")).contains("team"));
+}
+
+#[test]
+fn install_works_in_a_container_that_forbids_mounts_of_proc() {
+    let mut lab = MachineLab::new();
+    let compile = format!("echo '{REFUSING_MOUNT}' | cc -shared -fPIC -x c -o refuse.so -");
+    program::run(
+        Command::new("sh")
+            .args(["-ec", &compile])
+            .current_dir(&lab.files),
+    )
+    .succeeds();
+    let machine = lab.machine();
+    machine.root_ok("cp /mnt/refuse.so /usr/lib; echo /usr/lib/refuse.so > /etc/ld.so.preload; systemctl daemon-reexec");
+    machine.root("systemctl start attic-node").fails();
+    wait_for_output(machine.root_ok("attic-node install --push main"), PROVEN);
+    await_path(&machine, &build(&machine, "contained"));
+    assert_eq!(machine.root_ok("attic-node install").stderr, "");
+}
+
+/// A library that acts like the AppArmor profile of LXC without nesting.
+const REFUSING_MOUNT: &str = r#"
+#include <errno.h>
+#include <string.h>
+#include <sys/syscall.h>
+#include <unistd.h>
+int mount(const char *source, const char *target, const char *type, unsigned long flags, const void *data) {
+  if (!type || strcmp(type, "proc")) return syscall(SYS_mount, source, target, type, flags, data);
+  errno = EACCES;
+  return -1;
+}"#;
+
+#[test]
+fn a_service_that_systemd_cannot_set_up_is_explained_and_not_restarted() {
+    let mut lab = MachineLab::new();
+    let machine = lab.machine();
+    let dir = "/etc/systemd/system/attic-node.service.d";
+    machine.root_ok(&format!(
+        "mkdir {dir}; printf '[Service]\nReadWritePaths=/missing\n' > {dir}/own.conf; systemctl daemon-reload"
+    ));
+    machine
+        .root("attic-node install")
+        .fails()
+        .prints("NAMESPACE");
+    let state = machine.root("systemctl show -P ActiveState attic-node");
+    assert_eq!(printed(state), "failed");
 }
