@@ -26,6 +26,9 @@ in
       message = "services.attic-node.settings.data-dir is in a home directory, which the service cannot enter: choose one below /var or /srv.";
     }];
 
+    warnings = lib.optional (cfg.push != null && config.nix.daemonUser or "root" != "root")
+      "services.attic-node.push pushes nothing, since only a Nix daemon that runs as root can queue its builds: unset nix.daemonUser, or unset push and use `attic-node watch-store`.";
+
     users.groups.attic-node = { };
     users.users.attic-node = {
       isSystemUser = true;
@@ -91,6 +94,10 @@ in
       unitConfig = lib.optionalAttrs isMoved { RequiresMountsFor = quotedDir; };
       # For the command in nix-store.pause-when.
       path = [ "/run/current-system/sw" ];
+      # Otherwise a switch stops the node for the whole activation, which outlasts Nix's retries.
+      stopIfChanged = false;
+      # The Nix daemon gets the same.
+      environment = lib.mapAttrs (_: lib.mkDefault) (config.networking.proxy.envVars or { });
       restartTriggers = [ config.environment.etc."attic-node/config.toml".source ];
       serviceConfig = lib.optionalAttrs isMoved { ReadWritePaths = quotedDir; } // {
         Type = "notify";

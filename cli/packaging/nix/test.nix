@@ -31,6 +31,7 @@ let
       {
         options.nix = {
           enable = lib.mkOption { default = true; };
+          daemonUser = lib.mkOption { default = "root"; };
           # Like that of nix-darwin, it must not be read without `enable`.
           package = lib.mkOption { type = lib.types.raw; };
           settings = section;
@@ -104,6 +105,12 @@ lib.runTests {
       StartLimitIntervalSec = unit.startLimitIntervalSec;
     }))
     (settingsOf ../attic-node.service);
+  testSwitchRestartsTheNodeInOneStep = is unit.stopIfChanged false;
+  testNodeGetsTheProxy = let envVars.https_proxy = "http://proxy:3128"; in
+    is (nixosWith { networking.proxy = { inherit envVars; }; } { }).systemd.services.attic-node.environment envVars;
+  testPushNeedsADaemonOfRoot = is
+    (map (push: map (lib.hasInfix "nix.daemonUser") (nixosWith { nix.daemonUser = "nix"; } { inherit push; }).warnings) [ "main" null ])
+    [ [ true ] [ ] ];
   testFollowerEqualsDebians = is
     (texts (follower.serviceConfig // { Description = follower.description; After = follower.after; PartOf = follower.partOf; StartLimitIntervalSec = follower.startLimitIntervalSec; }))
     (settingsOf ../attic-node-follow.service // { ExecStart = "/usr/bin/attic-node follow --file ${followed} '--cache=main'"; });

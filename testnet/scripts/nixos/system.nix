@@ -67,7 +67,7 @@ let
     [Service]
     Environment = PATH=${lib.makeSearchPath "bin" (service.path ++ [ base ])}
     ${eachOf (service.environment or { }) (key: value: "Environment = ${builtins.toJSON "${key}=${value}"}\n")}
-    ${assignments service.serviceConfig}
+    ${assignments ({ X-StopIfChanged = service.stopIfChanged or true; } // service.serviceConfig)}
   '';
   unit = name: service:
     if service.enable or true
