@@ -3,10 +3,13 @@
 
 use std::env;
 use std::fs::{self, File};
+use std::os::unix::fs::MetadataExt;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::thread::sleep;
 use std::time::{Duration, Instant, SystemTime};
+
+use attic_node_core::config::nix_conf::system_conf_dir;
 
 use crate::files::{is_locked, is_newer};
 use crate::machine::changes::ChangeReporter;
@@ -76,6 +79,25 @@ pub(crate) fn predates(conf: &Path) -> bool {
 /// Whether a daemon runs that no service manager can restart.
 pub(crate) fn is_run_by_hand() -> bool {
     RunningDaemon::find().is_some_and(|daemon| daemon.restart_command.is_none())
+}
+
+/// Whether the daemon runs outside this container, and so reads another nix.conf. Only root can find that out.
+pub(crate) async fn is_outside_container() -> bool {
+    if !is_run_by_hand() {
+        return false;
+    }
+    let Ok(stream) = tokio::net::UnixStream::connect(socket()).await else {
+        return false;
+    };
+    // A process that this one cannot see has the id 0, which is not in `/proc`.
+    let pid = stream.peer_cred().ok().and_then(|peer| peer.pid());
+    let conf_dir = system_conf_dir();
+    let Some(dir) = conf_dir.ancestors().find(|dir| dir.exists()) else {
+        return false;
+    };
+    let of_daemon = format!("/proc/{}/root{}", pid.unwrap_or(0), dir.display());
+    let identity = |dir: &Path| dir.metadata().ok().map(|dir| (dir.dev(), dir.ino()));
+    identity(Path::new(&of_daemon)) != identity(dir)
 }
 
 /// A property of the daemon's systemd unit.
