@@ -23,7 +23,7 @@ pub(crate) enum CacheObject {
     CacheInfo,
     /// `<hash>.narinfo`
     NarInfo(StorePathHash),
-    /// `nar/<file>`, optionally with its store path: `?hash=<hash>`
+    /// `nar/<file>`, optionally with its store path: `?hash=<hash>`, or nix-serve's `nar/<hash>-<file>`
     Nar {
         file: NarFileName,
         path: Option<StorePathHash>,
@@ -92,10 +92,13 @@ impl CacheObject {
                 let hash = name.strip_suffix(".nar")?.parse();
                 hash.ok().map(Self::AtticNar)
             }
-            "nar" => NarFileName::parse(name).map(|file| Self::Nar {
-                file,
-                path: path_in_query(query),
-            }),
+            "nar" => {
+                let (path, file) = match name.split_once('-') {
+                    Some((hash, file)) => (Some(hash.parse().ok()?), file),
+                    None => (path_in_query(query), name),
+                };
+                NarFileName::parse(file).map(|file| Self::Nar { file, path })
+            }
             "realisations" => blob(BlobKind::Realisation, name, realisation_key),
             "build-trace-v2" => blob(BlobKind::BuildTrace, name, build_trace_key),
             "debuginfo" => blob(BlobKind::DebugInfo, name, debug_info_key),
@@ -225,6 +228,7 @@ mod tests {
             ),
             (format!("/main/nar/{HASH}.nar"), CacheObject::AtticNar(hash)),
             (format!("/main/nar/{file}"), nar(&file, None)),
+            (format!("/main/nar/{HASH}-{file}"), nar(&file, Some(hash))),
             (
                 format!("/main/nar/{file}?hash={HASH}"),
                 nar(&file, Some(hash)),
@@ -283,6 +287,7 @@ mod tests {
             format!("/main/{HASH}%00.narinfo"),
             format!("/main/%30{}.narinfo", &HASH[1..]),
             format!("/main/{HASH}.narinfo.tmp"),
+            format!("/main/nar/{}-{}.nar", &HASH[1..], "1".repeat(52)),
             "/main/nar/../admin-token".to_owned(),
             "/main/nar/..%2f..%2fadmin-token".to_owned(),
             "/main/log/..%2f..%2fadmin-token".to_owned(),

@@ -6,7 +6,7 @@ use attic_node_core::api::AtticNarCompressions;
 use attic_node_core::sys::decode::{ContentEncoding, Decoder};
 use attic_node_core::testing::TestResponse;
 use attic_store::narinfo::Compression;
-use attic_store::{NarInfo, StoreDir};
+use attic_store::{NarHash, NarInfo, StoreDir};
 use hyper::Method;
 
 use crate::harness::{SamplePath, TestNode};
@@ -67,6 +67,21 @@ async fn a_nar_of_attic_is_read_as_attic_compressed_it() {
         let reply = node.get(&target).await;
         assert!(plain(&reply, *compression) == sample.nar, "{compression}");
         assert_eq!(node.head(&target).await.status, 200, "{compression}");
+    }
+}
+
+#[tokio::test]
+async fn the_urls_of_harmonia_and_nix_serve_give_the_plain_nar() {
+    let sample = SamplePath::noise("sample", 700_000);
+    let node = TestNode::with_path(&sample).await;
+    let path = sample.hash();
+    let nar = NarHash::of(&sample.nar).nix32();
+    for name in [
+        format!("{nar}.nar?hash={path}"),
+        format!("{path}-{nar}.nar"),
+    ] {
+        let reply = node.get(&format!("/main/nar/{name}")).await;
+        assert!(plain(&reply, Compression::None) == sample.nar, "{name}");
     }
 }
 
