@@ -22,7 +22,7 @@ use crate::service::caches::lifetime;
 use crate::service::caches::listing::PathLister;
 use crate::service::state::recent_pushes::LISTED_MAX;
 
-/// Returns a page of the paths that match `query`: a store path, its hash, or words that the name must contain.
+/// Returns a page of the paths that match `query`: a store path, its hash, or words of its name and its short hash.
 pub(crate) fn search(
     services: &Services,
     caller: &Caller,
@@ -143,7 +143,10 @@ fn offered_paths(services: &Services, cache: &Cache, hashes: &[StorePathHash]) -
 
 fn has_words(path: &StorePath, words: &str) -> bool {
     let name = path.name().to_ascii_lowercase();
-    words.split_whitespace().all(|word| name.contains(word))
+    let is_short_hash =
+        |word: &str| word.len() >= SHORT_HASH_LEN && path.hash().to_string().starts_with(word);
+    let mut words = words.split_whitespace();
+    words.all(|word| name.contains(word) || is_short_hash(word))
 }
 
 /// Describes one path: its closure, who stores it, who pushed it, and when it expires.
@@ -271,6 +274,8 @@ fn sized(info: PathInfo) -> SizedPath {
     }
 }
 
+/// The web page prints this many characters of a hash. A shorter word would match unrelated paths.
+const SHORT_HASH_LEN: usize = 7;
 const PAGE: usize = 1024;
 const SAME_NAME_MAX: usize = 3;
 const SCAN_TIME_MAX: Duration = Duration::from_secs(2);
