@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use attic_node_core::api::PREFIX;
+use attic_node_core::api::caveats::{Caveat, WithCaveats};
 use bytes::{Bytes, BytesMut};
 use reqwest::header::{AUTHORIZATION, CONTENT_ENCODING, CONTENT_TYPE, HeaderValue, RETRY_AFTER};
 use reqwest::{ClientBuilder, Method, Response};
@@ -367,6 +368,14 @@ struct ApiResponse {
 impl ApiResponse {
     fn json<T: DeserializeOwned>(&self) -> Result<T> {
         serde_json::from_slice(&self.body).map_err(ClientError::bad_response(&self.request))
+    }
+
+    /// For a route whose response has a body only if there are caveats.
+    fn caveats(&self) -> Result<Vec<Caveat>> {
+        if self.body.is_empty() {
+            return Ok(Vec::new());
+        }
+        Ok(self.json::<WithCaveats<()>>()?.caveats)
     }
 }
 

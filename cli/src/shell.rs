@@ -2,15 +2,7 @@
 
 use std::path::{self, Path};
 
-/// `text` as one word of a POSIX shell.
-pub(crate) fn quote(text: &str) -> String {
-    let plain = |c: char| c.is_ascii_alphanumeric() || "/._-+:,@%=".contains(c);
-    if !text.is_empty() && text.chars().all(plain) {
-        text.to_owned()
-    } else {
-        format!("'{}'", text.replace('\'', r"'\''"))
-    }
-}
+pub(crate) use attic_node_core::api::command_hints::quote;
 
 pub(crate) fn quote_path(path: &Path) -> String {
     quote(&path.to_string_lossy())

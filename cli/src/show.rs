@@ -1,6 +1,7 @@
 //! Formats and prints the node's responses that several commands show, such as builds, members and disk usage.
 
 pub(crate) mod builds;
+pub(crate) mod caveats;
 pub(crate) mod cluster;
 pub(crate) mod own_builds;
 pub(crate) mod path_details;

@@ -37,6 +37,8 @@
 //! DELETE push/{session}            -> 204; releases the session's chunks
 //! ```
 //!
+//! A reply to a removal, a revocation, or a change of a pin or of rights may have [`caveats`].
+//!
 //! All times are seconds since the Unix epoch, and all sizes are bytes.
 //!
 //! Most submodules have the types of the routes that they are named after. Further routes are listed in [`cluster`],
@@ -81,6 +83,7 @@ pub mod advice;
 pub mod bucket;
 pub mod builds;
 mod caches;
+pub mod caveats;
 pub mod cluster;
 pub mod command_hints;
 mod defaults;

@@ -61,6 +61,7 @@ pub(crate) mod push;
 pub(crate) mod savings;
 pub(crate) mod state;
 pub(crate) mod status;
+pub(crate) mod tokens;
 
 /// Everything that the operations use. `Node` creates it once, and each request gets it behind an `Arc`.
 pub(crate) struct Services {

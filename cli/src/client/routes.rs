@@ -17,6 +17,7 @@ use attic_node_core::api::bucket::{
 use attic_node_core::api::builds::{
     BuildAdvice, BuildAdviceRequest, BuildHookReport, OfferedOutputs,
 };
+use attic_node_core::api::caveats::{Caveat, WithCaveats};
 use attic_node_core::api::cluster::{RestoreFromBucketReply, RestoreFromBucketRequest};
 use attic_node_core::api::diagnosis::PathDiagnosis;
 use attic_node_core::api::inspect::{
@@ -163,8 +164,8 @@ impl Client {
         self.post("tokens/pull-only", &()).await?.json()
     }
 
-    pub(crate) async fn revoke_token(&self, revoke: &TokenRevoke) -> Result<()> {
-        self.post("tokens/revoke", revoke).await.map(drop)
+    pub(crate) async fn revoke_token(&self, revoke: &TokenRevoke) -> Result<Vec<Caveat>> {
+        self.post("tokens/revoke", revoke).await?.caveats()
     }
 }
 
@@ -438,12 +439,21 @@ impl Client {
         self.get(&format!("caches/{name}/pins")).await?.json()
     }
 
-    pub(crate) async fn put_pin(&self, name: &CacheName, pin: &str, to: PinPut) -> Result<PinView> {
+    pub(crate) async fn put_pin(
+        &self,
+        name: &CacheName,
+        pin: &str,
+        to: PinPut,
+    ) -> Result<WithCaveats<PinView>> {
         let call = ApiRequest::new(Method::PUT, &format!("caches/{name}/pins/{pin}")).json(&to);
         self.call(call).await?.json()
     }
 
-    pub(crate) async fn roll_back_pin(&self, name: &CacheName, pin: &str) -> Result<PinView> {
+    pub(crate) async fn roll_back_pin(
+        &self,
+        name: &CacheName,
+        pin: &str,
+    ) -> Result<WithCaveats<PinView>> {
         // A second try would go back two revisions.
         let call =
             ApiRequest::post(&format!("caches/{name}/pins/{pin}/rollback"), &EmptyBody {}).once();
@@ -451,9 +461,9 @@ impl Client {
     }
 
     /// Removes a pin with all its revisions.
-    pub async fn delete_pin(&self, name: &CacheName, pin: &str) -> Result<()> {
+    pub async fn delete_pin(&self, name: &CacheName, pin: &str) -> Result<Vec<Caveat>> {
         let call = ApiRequest::new(Method::DELETE, &format!("caches/{name}/pins/{pin}"));
-        self.call(call).await.map(drop)
+        self.call(call).await?.caveats()
     }
 }
 

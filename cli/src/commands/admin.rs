@@ -10,9 +10,8 @@ use crate::client::Client;
 use crate::context::Context;
 use crate::exit::Result;
 use crate::input::members::find_member;
-use crate::show::cluster::{
-    advise_rotation, no_key_suffix, patterns_text, warn_of_unmatched, warn_of_unshared,
-};
+use crate::show::caveats::show_caveats;
+use crate::show::cluster::{no_key_suffix, patterns_text, warn_of_unshared};
 use crate::ui::Ui;
 
 pub(super) async fn run(context: &Context, subcommand: AdminCommand) -> Result<()> {
@@ -75,12 +74,14 @@ pub(super) async fn run_member(
         read: given(args.read),
         write: given(args.write),
         no_key: args.no_key,
+        demote: false,
     };
     let reply = client.set_rights(&node, &change).await?;
     if args.json.json {
         return ui.json(&reply);
     }
     print_rights(ui, &args.node, &reply);
+    show_caveats(ui, &reply.caveats(node));
     if let Ok(caches) = client.caches().await {
         warn_of_unshared(ui, &reply.read, &reply.write, &caches);
     }
@@ -101,18 +102,6 @@ fn print_rights(ui: &Ui, name: &str, reply: &MemberRightsReply) {
     ));
     if reply.pending {
         ui.note("It gains the new rights when it next connects to an administrator");
-    }
-    warn_of_unmatched(ui, &reply.unknown_caches);
-    // A member that may no longer sign for a cache still knows its key. With `no_key`, it may still write the cache.
-    if !reply.no_key {
-        advise_rotation(ui, "NODE", &reply.keys_to_rotate);
-        return;
-    }
-    for cache in &reply.keys_to_rotate {
-        ui.warn(format_args!(
-            "it was once given the signing key of \"{cache}\", which must be rotated"
-        ));
-        ui.hint(format_args!("run `attic-node key rotate {cache}`, and then `attic-node key retire {cache} KEY` for each old key"));
     }
 }
 

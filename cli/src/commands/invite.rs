@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use attic_node_core::api::advice::install_command;
+use attic_node_core::api::caveats::unmatched_patterns;
 use attic_node_core::api::cluster::ticket_public_addresses;
 use attic_node_core::api::command_hints::NodeLocation;
 use attic_node_core::api::token::CachePattern;
@@ -13,9 +14,8 @@ use crate::client::Client;
 use crate::context::Context;
 use crate::exit::Result;
 use crate::format::{count, date};
-use crate::show::cluster::{
-    no_key_suffix, patterns_text, show_port, warn_of_unmatched, warn_of_unshared,
-};
+use crate::show::caveats::show_caveats;
+use crate::show::cluster::{no_key_suffix, patterns_text, show_port, warn_of_unshared};
 use crate::ui::{Ui, unix_now};
 
 /// Prints a ticket as the only output on stdout. On a terminal, it prints the full command that uses the ticket.
@@ -57,7 +57,7 @@ pub(super) async fn run(context: &Context, args: InviteArgs) -> Result<()> {
 
     // Warn of patterns that match no cache of the cluster. This follows the invitation, which may create the cluster.
     if let Ok(caches) = client.caches().await {
-        warn_of_unmatched(ui, &unknown_caches(&request, &caches));
+        show_caveats(ui, &unmatched_patterns(&unknown_caches(&request, &caches)));
         warn_of_unshared(ui, &request.read, &request.write, &caches);
     }
     if args.json {

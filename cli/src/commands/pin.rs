@@ -8,6 +8,7 @@ use crate::args::PinCommand;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::date;
+use crate::show::caveats::show_caveats;
 
 pub(super) async fn run(context: &Context, subcommand: PinCommand) -> Result<()> {
     let ui = &context.ui;
@@ -30,7 +31,9 @@ pub(super) async fn run(context: &Context, subcommand: PinCommand) -> Result<()>
                 keep,
                 publish,
             };
-            let pin = client.put_pin(&cache, name.as_str(), target).await?;
+            let set = client.put_pin(&cache, name.as_str(), target).await?;
+            show_caveats(ui, &set.caveats);
+            let pin = set.reply;
             if json.json {
                 return ui.json(&pin);
             }
@@ -41,7 +44,9 @@ pub(super) async fn run(context: &Context, subcommand: PinCommand) -> Result<()>
             Ok(())
         }
         PinCommand::Rollback { cache, name, json } => {
-            let pin = client.roll_back_pin(&cache, name.as_str()).await?;
+            let set = client.roll_back_pin(&cache, name.as_str()).await?;
+            show_caveats(ui, &set.caveats);
+            let pin = set.reply;
             if json.json {
                 return ui.json(&pin);
             }
@@ -75,7 +80,7 @@ pub(super) async fn run(context: &Context, subcommand: PinCommand) -> Result<()>
         PinCommand::Rm { cache, name, json } => {
             let mut pins = client.pins(&cache).await?;
             pins.retain(|pin| pin.name == name.as_str());
-            client.delete_pin(&cache, name.as_str()).await?;
+            show_caveats(ui, &client.delete_pin(&cache, name.as_str()).await?);
             if json.json {
                 return ui.json(&pins);
             }

@@ -17,6 +17,7 @@ use crate::format::count;
 use crate::input::cache_paths::check_all_found;
 use crate::input::members::{find_known, name_of};
 use crate::shell::quote;
+use crate::show::caveats::show_caveats;
 use crate::show::cluster::name_or_id;
 use crate::ui::{Ui, unix_now};
 
@@ -220,24 +221,10 @@ impl PathRemoval<'_> {
             ""
         };
         ui.note(format_args!("{paths}{verb} removed{scope}"));
-        if reply.unheard {
-            ui.warn("no other member was reached: they serve these paths until one of them meets this node");
-        }
-        for path in &reply.needed_by {
-            ui.warn(format_args!(
-                "{path} stays in the cache, and needs a removed path"
-            ));
-        }
+        show_caveats(ui, &reply.caveats());
         // Only a named path that a pin has kept makes the command fail. Paths of its closure just get the warning.
-        let mut kept = 0;
-        for pinned in &reply.pinned {
-            let pin = match pinned.pin.as_str() {
-                "" => "a pin".to_owned(),
-                name => format!("pin {name}"),
-            };
-            ui.warn(format!("kept {}: {pin} needs it", pinned.path));
-            kept += u64::from(named.contains(pinned.path.hash()));
-        }
+        let pinned = reply.pinned.iter().map(|pinned| pinned.path.hash());
+        let kept = pinned.filter(|hash| named.contains(*hash)).count() as u64;
         let is_absent = |hash: &StorePathHash| reply.absent.contains(hash);
         if reply.absent_quarantined {
             for path in self.paths.iter().filter(|path| is_absent(&path.hash)) {

@@ -13,6 +13,7 @@ use crate::args::token::{TokenCommand, TokenCreateArgs, TokenRevokeArgs};
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::date;
+use crate::show::caveats::show_caveats;
 use crate::ui::Ui;
 
 pub(super) async fn run(context: &Context, subcommand: TokenCommand) -> Result<()> {
@@ -137,10 +138,13 @@ async fn revoke(context: &Context, args: TokenRevokeArgs) -> Result<()> {
         ui.warn(UNLISTED);
     }
     ui.confirm(args.confirm, format_args!("Revoke {whom} permanently?"))?;
+    // The spellings of a subject all have the same caveats.
+    let mut caveats = Vec::new();
     for request in &requests {
-        client.revoke_token(request).await?;
+        caveats = client.revoke_token(request).await?;
     }
-    if is_listed {
+    show_caveats(ui, &caveats);
+    if is_listed && caveats.is_empty() {
         ui.note(format_args!("✅ Revoked {whom}"));
     } else {
         ui.note(format_args!("Recorded the revocation of {whom}"));

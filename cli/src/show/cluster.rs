@@ -142,14 +142,6 @@ pub(crate) fn warn_of_unshared(ui: &Ui, read: &[String], write: &[String], cache
     }
 }
 
-pub(crate) fn warn_of_unmatched(ui: &Ui, patterns: &[String]) {
-    for pattern in patterns {
-        ui.warn(format_args!(
-            "\"{pattern}\" matches no cache of the cluster; see `attic-node cache list`"
-        ));
-    }
-}
-
 /// Advises new signing keys for the caches that a node may no longer write. The old keys must be retired too, or the
 /// node could go on signing with them.
 pub(crate) fn advise_rotation(ui: &Ui, node: impl Display, caches: &[impl Display]) {

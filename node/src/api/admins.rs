@@ -31,6 +31,9 @@ pub struct MemberRightsChange {
     /// Whether it gets no signing keys, so that other members sign its pushes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub no_key: Option<bool>,
+    /// Whether an administrator stops being one, in the same step. Otherwise its rights cannot be changed.
+    #[serde(skip_serializing_if = "is_default")]
+    pub demote: bool,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -43,6 +46,9 @@ pub struct MemberRightsReply {
     pub no_key: bool,
     /// Whether the member has not applied the change yet.
     pub pending: bool,
+    /// Whether no other member has received the new role and scopes yet.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub unheard: bool,
     /// Patterns that match no cache.
     pub unknown_caches: Vec<String>,
     /// Caches that it may no longer sign for. It still knows their signing keys, so these should be replaced.

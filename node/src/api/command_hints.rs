@@ -99,6 +99,16 @@ impl ShellContext {
     }
 }
 
+/// `text` as one word of a POSIX shell.
+pub fn quote(text: &str) -> String {
+    let plain = |c: char| c.is_ascii_alphanumeric() || "/._-+:,@%=".contains(c);
+    if !text.is_empty() && text.chars().all(plain) {
+        text.to_owned()
+    } else {
+        format!("'{}'", text.replace('\'', r"'\''"))
+    }
+}
+
 /// Inserts the login's `name:` before the cache argument. Returns `None` if the command cannot name a login.
 fn with_login(arguments: &str, name: &str) -> Option<String> {
     if ["cache list", "doctor"].contains(&arguments) {

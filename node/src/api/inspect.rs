@@ -1,7 +1,7 @@
 //! API types of the read-only routes with which the web page, `status` and `doctor` inspect a node and its paths.
 //!
 //! ```text
-//! GET  about?clock=<bool>             -> NodeSummary        needs no token
+//! GET  about?clock=<bool>&shell=<bool> -> NodeSummary       needs no token
 //! POST caches/{name}/sample           -> StorePath          makes a test path for Nix to fetch; for readers
 //! GET  caches/{name}/search?q=<text>  -> SearchResults      needs the right to pull; pages with `after`
 //! GET  caches/{name}/paths/{hash}     -> PathReport         needs the right to pull
@@ -46,10 +46,24 @@ pub struct NodeSummary {
     /// The name of its cluster. Only for the admin.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster: Option<String>,
+    /// Only on request, for the admin and for a caller on the node's machine.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub shell: Option<MachineShell>,
     /// The caches that the caller may read.
     pub caches: Vec<ReadableCache>,
     /// The current problems, worst first. Only the admin gets their details.
     pub problems: Vec<Problem>,
+}
+
+/// What the web page needs to print commands for the node's machine.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct MachineShell {
+    /// The options that select this node, each after a space.
+    pub options: String,
+    /// The file with the admin token, quoted for a shell.
+    pub token_file: String,
+    /// Whether the machine runs NixOS, where only the module can change Nix's settings.
+    pub is_nixos: bool,
 }
 
 /// A cache, with the rights of the caller's token.

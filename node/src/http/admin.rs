@@ -16,6 +16,7 @@ use hyper::{HeaderMap, Method, StatusCode};
 use serde::Deserialize;
 
 use crate::api::ErrorKind;
+use crate::api::caveats::WithCaveats;
 use crate::api::failure::Failure;
 use crate::api::pushers::{KnownNode, MemberPushes};
 use crate::api::report::gc_progress;
@@ -31,7 +32,7 @@ use crate::caches::CacheError;
 use crate::http::attic_nar::record_attic_nars;
 use crate::http::ingest::has_body;
 use crate::http::request::{
-    ApiResult, AppState, CreatedResult, GuestMarker, authenticate, parse_name,
+    ApiResult, AppState, CreatedResult, GuestMarker, authenticate, caveats_only, parse_name,
 };
 use crate::http::state::HttpServer;
 use crate::http::{bucket, builds, cluster, insight, members, push, sharing, tokens};
@@ -40,7 +41,7 @@ use crate::service::caches::manage::{
     create_cache, destroy_cache, older_writers, patch_cache, replace_key, require_write_access,
     tenant_mark_refusal,
 };
-use crate::service::caches::pinning::{self, pin_view};
+use crate::service::caches::pinning::{self, pin_caveats, pin_view};
 use crate::service::caches::remove::remove_paths;
 use crate::service::caches::{maintenance, manage, pushed_by, pushers};
 use crate::service::errors::try_blocking;
@@ -379,7 +380,7 @@ async fn remove(
     name: Path<String>,
     caller: Extension<Caller>,
     request: Request,
-) -> ApiResult<RemoveReply> {
+) -> ApiResult<WithCaveats<RemoveReply>> {
     let request: RemoveRequest = server.read_json_within(request, REMOVE_LEN_MAX).await?;
     if request.paths.len() > REMOVE_MAX {
         let message = format!("more than {REMOVE_MAX} paths");
@@ -400,7 +401,8 @@ async fn remove(
     {
         reply.unheard = cluster.is_log_undelivered().await;
     }
-    Ok(Json(reply))
+    let caveats = reply.caveats();
+    Ok(Json(WithCaveats { reply, caveats }))
 }
 
 async fn pushed_by(
@@ -464,28 +466,33 @@ async fn pin(
     server: AppState,
     Path((name, pin)): Path<(String, String)>,
     request: Request,
-) -> ApiResult<PinView> {
+) -> ApiResult<WithCaveats<PinView>> {
     let put = server.read_json(request).await?;
     server.services.store_downloads().await;
-    let reply = pinning::pin(&server.services, server.cache(&name)?, pin, put);
-    Ok(Json(reply.await?))
+    let cache = server.cache(&name)?;
+    let reply = pinning::pin(&server.services, Arc::clone(&cache), pin, put).await?;
+    let caveats = pin_caveats(&server.services, &cache).await;
+    Ok(Json(WithCaveats { reply, caveats }))
 }
 
 async fn roll_back(
     server: AppState,
     Extension(caller): Extension<Caller>,
     Path((name, pin)): Path<(String, String)>,
-) -> ApiResult<PinView> {
-    let reply = pinning::roll_back(&server.services, &caller, server.cache(&name)?, pin);
-    Ok(Json(reply.await?))
+) -> ApiResult<WithCaveats<PinView>> {
+    let cache = server.cache(&name)?;
+    let reply = pinning::roll_back(&server.services, &caller, Arc::clone(&cache), pin).await?;
+    let caveats = pin_caveats(&server.services, &cache).await;
+    Ok(Json(WithCaveats { reply, caveats }))
 }
 
 async fn unpin(
     server: AppState,
     Path((name, pin)): Path<(String, String)>,
-) -> Result<StatusCode, Failure> {
-    pinning::unpin(&server.services, server.cache(&name)?, pin).await?;
-    Ok(StatusCode::NO_CONTENT)
+) -> Result<Response, Failure> {
+    let cache = server.cache(&name)?;
+    pinning::unpin(&server.services, Arc::clone(&cache), pin).await?;
+    Ok(caveats_only(pin_caveats(&server.services, &cache).await))
 }
 
 #[derive(Deserialize)]

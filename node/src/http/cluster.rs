@@ -9,14 +9,17 @@ use axum::routing::{get, post};
 use axum::{Json, Router};
 use serde::Deserialize;
 
+use crate::api::caveats::WithCaveats;
 use crate::api::cluster::{
     ClusterInitReply, ClusterInitRequest, ClusterView, InviteReply, JoinReply, JoinRequest,
     LeaveReply, LeaveRequest, PeerView, RevokeReply,
 };
+use crate::api::failure::Failure;
 use crate::api::tickets::{TicketRevokeReply, TicketView};
 use crate::http::request::{ApiResult, AppState, CreatedResult};
 use crate::http::state::HttpServer;
 use crate::service::members::{joining, membership, ticket_withdrawals, tickets};
+use crate::service::status::about::machine_shell;
 use crate::service::status::peers::{own_view, peer_views};
 use crate::service::status::{health_reports, overview};
 use crate::sys::task::blocking;
@@ -70,8 +73,13 @@ async fn show(server: AppState) -> ApiResult<ClusterView> {
     Ok(Json(overview::cluster_view(&server.services).await?))
 }
 
-async fn revoke(server: AppState, Path(node): Path<String>) -> ApiResult<RevokeReply> {
-    Ok(Json(membership::revoke(&server.services, &node).await?))
+async fn revoke(server: AppState, Path(node): Path<String>) -> ApiResult<WithCaveats<RevokeReply>> {
+    let reply = membership::revoke(&server.services, &node).await?;
+    let caches = server.local.caches.snapshot();
+    let views: Vec<_> = caches.values().map(|cache| cache.view()).collect();
+    let caveats = reply.caveats(node.parse().map_err(Failure::bad_request)?, &views);
+    let shell = machine_shell(&server.local);
+    Ok(Json(WithCaveats { reply, caveats }.adapted(&shell)))
 }
 
 #[derive(Deserialize)]

@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use attic_store::{StorePath, StorePathHash};
 use axum::extract::{Path, Query, Request};
-use axum::http::HeaderMap;
 use axum::http::request::Parts;
 use axum::routing::{get, post};
 use axum::{Extension, Json, Router};
@@ -23,7 +22,8 @@ use crate::api::inspect::{
 };
 use crate::api::pushers::SameNamePath;
 use crate::auth::Caller;
-use crate::http::client::client_location;
+use crate::fetch::resolve::ClientLocation;
+use crate::http::client::{client_location, is_exposed};
 use crate::http::request::{ApiResult, AppState};
 use crate::http::state::HttpServer;
 use crate::service::caches::{browse, lifetime};
@@ -62,6 +62,8 @@ struct InsightQuery {
     brief: bool,
     /// Whether `about` probes the clocks and the bucket now, rather than reuse a recent result.
     clock: bool,
+    /// Whether `about` writes its commands for the node's machine. The command line adapts them to its own shell.
+    shell: bool,
     /// The text of a search: a store path, its hash, or words in its name. The page begins behind the hash `after`.
     q: String,
     after: Option<String>,
@@ -71,7 +73,7 @@ async fn about(
     server: AppState,
     caller: Extension<Caller>,
     query: Query<InsightQuery>,
-    headers: HeaderMap,
+    head: Parts,
 ) -> ApiResult<NodeSummary> {
     let freshness = if query.clock {
         ProbeFreshness::Current
@@ -80,7 +82,11 @@ async fn about(
     };
     let mut about = about::describe_node(&server.services, &caller, freshness).await?;
     for ReadableCache { view, .. } in &mut about.caches {
-        view.needs_token = view.public && !server.is_open(view.name.as_str(), &headers);
+        view.needs_token = view.public && !server.is_open(view.name.as_str(), &head.headers);
+    }
+    let is_local = matches!(client_location(&head), ClientLocation::Local);
+    if query.shell && (about.admin || (is_local && !is_exposed(&head.headers))) {
+        about::add_shell(&mut about, &server.local);
     }
     about
         .caches

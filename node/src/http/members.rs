@@ -12,10 +12,13 @@ use crate::api::EmptyBody;
 use crate::api::admins::{
     BackupText, MemberRightsReply, ReplaceClusterReply, RestoreReply, TicketRedeemReply,
 };
+use crate::api::caveats::WithCaveats;
 use crate::api::cluster::JoinRequest;
+use crate::api::failure::Failure;
 use crate::http::request::{ApiResult, AppState};
 use crate::http::state::HttpServer;
 use crate::service::members::{admins, backup, refound, tickets};
+use crate::service::status::about::machine_shell;
 use crate::sys::task::{joined, spawn};
 
 pub(super) fn routes() -> Router<Arc<HttpServer>> {
@@ -42,10 +45,13 @@ async fn set_rights(
     server: AppState,
     Path(node): Path<String>,
     request: Request,
-) -> ApiResult<MemberRightsReply> {
+) -> ApiResult<WithCaveats<MemberRightsReply>> {
     let change = server.read_json(request).await?;
     let cluster = server.services.require_cluster()?;
-    Ok(Json(admins::set_rights(&cluster, &node, change).await?))
+    let reply = admins::set_rights(&cluster, &node, change).await?;
+    let caveats = reply.caveats(node.parse().map_err(Failure::bad_request)?);
+    let shell = machine_shell(&server.local);
+    Ok(Json(WithCaveats { reply, caveats }.adapted(&shell)))
 }
 
 async fn redeem(server: AppState, request: Request) -> ApiResult<TicketRedeemReply> {

@@ -1,15 +1,17 @@
-//! Reads the caller, cache names and JSON bodies from requests.
+//! Reads the caller, cache names and JSON bodies from requests, and has the results that handlers share.
 
 use std::sync::Arc;
 
 use attic_store::CacheName;
 use axum::Json;
 use axum::extract::{Request, State};
+use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use hyper::StatusCode;
 use hyper::header::{AUTHORIZATION, HeaderMap, HeaderValue};
 use serde::de::DeserializeOwned;
 
+use crate::api::caveats::{Caveat, WithCaveats};
 use crate::api::failure::Failure;
 use crate::api::rights::Rights;
 use crate::api::{ErrorKind, is_first_cache};
@@ -82,6 +84,14 @@ impl HttpServer {
 pub(crate) fn parse_name(name: &str) -> Result<CacheName, Failure> {
     name.parse()
         .map_err(|error| Failure::new(ErrorKind::NoSuchCache, error))
+}
+
+/// The response to a change that has no result: 204, or 200 if there are caveats.
+pub(super) fn caveats_only(caveats: Vec<Caveat>) -> Response {
+    if caveats.is_empty() {
+        return StatusCode::NO_CONTENT.into_response();
+    }
+    Json(WithCaveats { reply: (), caveats }).into_response()
 }
 
 /// Identifies the caller by the `Authorization` header. A token that a node outside the cluster has issued is invalid.

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use axum::extract::Request;
+use axum::response::Response;
 use axum::routing::{get, post};
 use axum::{Extension, Json, Router};
 use hyper::StatusCode;
@@ -12,13 +13,14 @@ use crate::api::ErrorKind;
 use crate::api::failure::Failure;
 use crate::api::token::{
     CacheRights, DerivedTokenReply, TokenCreateReply, TokenCreateRequest, TokenExchangeRequest,
-    TokenId, TokenInspectRequest, TokenReport, TokenRevoke, TokenView,
+    TokenId, TokenInspectRequest, TokenReport, TokenView,
 };
 use crate::auth::Caller;
 use crate::auth::token::{derive_pull_only, issue};
-use crate::http::request::{ApiResult, AppState, CreatedResult};
+use crate::http::request::{ApiResult, AppState, CreatedResult, caveats_only};
 use crate::http::state::HttpServer;
 use crate::service::errors::try_blocking;
+use crate::service::tokens;
 use crate::sys::clock::unix_now;
 use crate::sys::log::chain;
 
@@ -147,18 +149,10 @@ async fn inspect(server: AppState, request: Request) -> ApiResult<TokenReport> {
     Ok(Json(report))
 }
 
-async fn revoke(server: AppState, request: Request) -> Result<StatusCode, Failure> {
-    let revocation: TokenRevoke = server.read_json(request).await?;
-    try_blocking(move || {
-        server.services.tokens.revoke(&revocation, unix_now())?;
-        if let Some(cluster) = server.services.cluster.get() {
-            let records = &cluster.parts.member_records;
-            let tokens = &server.services.tokens;
-            records.announce_revoked_tokens(tokens).wait()?;
-        }
-        Ok(StatusCode::NO_CONTENT)
-    })
-    .await
+async fn revoke(server: AppState, request: Request) -> Result<Response, Failure> {
+    let target = server.read_json(request).await?;
+    let caveats = tokens::revoke(&server.services, target).await?;
+    Ok(caveats_only(caveats))
 }
 
 /// Providers put organisation, repository and branch names in subjects.

@@ -211,9 +211,9 @@ async fn a_reader_cannot_revoke_oidc_subjects_on_other_nodes() {
         created.token
     };
     let subject = json!({"subject": "repo:acme/app"});
-    let revoke = async |node: &TestNode| {
+    let revoke = async |node: &TestNode, status: StatusCode| {
         let call = node.api(Method::POST, "tokens/revoke").json(&subject);
-        assert_eq!(call.send().await.status, StatusCode::NO_CONTENT);
+        assert_eq!(call.send().await.status, status);
     };
     // A token issued by the reader shows when its revocation has arrived.
     let create = json!({
@@ -221,12 +221,13 @@ async fn a_reader_cannot_revoke_oidc_subjects_on_other_nodes() {
     });
     let of_reader: TokenCreateReply = reader.post("tokens", &create).await;
     until_status(&owner, &of_reader.token, 403).await;
-    revoke(&reader).await;
+    // The reply has a caveat: the reader cannot revoke the tokens of other nodes.
+    revoke(&reader, StatusCode::OK).await;
     until_status(&owner, &of_reader.token, 401).await;
 
     let token = exchanged().await;
     assert_eq!(missing_paths_status(&owner, &token).await, 200);
-    revoke(&owner).await;
+    revoke(&owner, StatusCode::NO_CONTENT).await;
     for token in [token, exchanged().await] {
         assert_eq!(missing_paths_status(&owner, &token).await, 401);
     }

@@ -4,6 +4,7 @@
 use std::path::Path;
 
 use attic_node_core::api::admins::{BackupText, ReplaceClusterRequest};
+use attic_node_core::api::caveats::missing_keeper;
 use attic_node_core::api::cluster::RestoreFromBucketRequest;
 use attic_node_core::config::pasted_secrets;
 
@@ -13,7 +14,7 @@ use crate::exit::{CliError, Result};
 use crate::files::{self, SecretReaders};
 use crate::format::count;
 use crate::machine::refresh;
-use crate::show::cluster::warn_of_missing_keeper;
+use crate::show::caveats::show_caveats;
 
 /// Writes the backup, and lets the node record that one exists. Overwrites only a backup of the same cluster key.
 pub(super) async fn write(context: &Context, file: &Path) -> Result<()> {
@@ -81,7 +82,7 @@ pub(super) async fn restore(context: &Context, backup: &BackupText, args: JsonAr
             ));
         }
         if reply.lacks_keeper {
-            warn_of_missing_keeper(ui);
+            show_caveats(ui, &missing_keeper());
         }
         ui.hint(format_args!(
             "if a machine is lost, shut it out: {}",

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use attic_store::record::Pin;
 use attic_store::{StoreError, StorePath, StorePathHash};
 
+use crate::api::caveats::{Caveat, unheard};
 use crate::api::failure::Failure;
 use crate::api::{ErrorKind, PinPut, PinView};
 use crate::auth::Caller;
@@ -156,6 +157,16 @@ pub(crate) async fn unpin(
     match removed.await? {
         0 => Err(Failure::new(ErrorKind::NotFound, "no such pin")),
         _ => Ok(()),
+    }
+}
+
+/// The caveats of a change to a pin of `cache` that was just made.
+pub(crate) async fn pin_caveats(services: &Services, cache: &Cache) -> Vec<Caveat> {
+    match services.as_shared(cache) {
+        Some((_, cluster)) if cluster.is_log_undelivered().await => {
+            vec![unheard("the pin stays as it was on them")]
+        }
+        Some(_) | None => Vec::new(),
     }
 }
 

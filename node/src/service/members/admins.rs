@@ -30,7 +30,8 @@ use crate::service::errors::add_admin_hint;
 use crate::service::keyless;
 use crate::service::status::peers::patterns;
 
-/// Replaces those rights of an ordinary member that `change` names, and waits briefly for it to apply them.
+/// Replaces those rights of a member that `change` names, and waits briefly for it to apply them. All checks precede
+/// the one record that makes the change, so a refusal changes nothing.
 pub(crate) async fn set_rights(
     cluster: &Arc<Cluster>,
     node: &str,
@@ -38,8 +39,11 @@ pub(crate) async fn set_rights(
 ) -> Result<MemberRightsReply, Failure> {
     let member = find_member_to_change(cluster, node)?;
     if cluster.view.admins().contains(&member.node) {
-        let message = "an administrator has all rights: run `attic-node admin remove` first";
-        return Err(Failure::new(ErrorKind::Conflict, message));
+        if !change.demote {
+            let message = "an administrator has all rights: run `attic-node admin remove` first";
+            return Err(Failure::new(ErrorKind::Conflict, message));
+        }
+        require_other_admin(cluster, member.node)?;
     }
     let old = &member.scopes;
     let write = change.write.unwrap_or_else(|| patterns(old.write()));
@@ -82,6 +86,7 @@ pub(crate) async fn set_rights(
         !has_arrived().await
     };
     Ok(MemberRightsReply {
+        unheard: pending && cluster.is_log_undelivered().await,
         unknown_caches: unknown_caches(cluster, &scopes),
         keys_to_rotate,
         ..rights_reply(role, &scopes, pending)
@@ -118,20 +123,13 @@ pub(crate) async fn remove(
     node: &str,
 ) -> Result<MemberRightsReply, Failure> {
     let Certificate { node, .. } = find_member_to_change(cluster, node)?;
-    let admins = cluster.view.admins();
-    if !admins.contains(&node) {
+    if !cluster.view.admins().contains(&node) {
         return Err(Failure::new(
             ErrorKind::Conflict,
             "that node is no administrator",
         ));
     }
-    if admins
-        .iter()
-        .all(|admin| *admin == node || cluster.view.has_pending_rights(*admin))
-    {
-        let message = "that is the last administrator: make another one with `attic-node admin add NODE` first";
-        return Err(Failure::new(ErrorKind::Conflict, message));
-    }
+    require_other_admin(cluster, node)?;
     announce(cluster, node, all_rights(), |rights| rights).await?;
     cluster.context.network.reach(&[node]).await;
     let pending = node != cluster.context.me && !cluster.context.is_open(&node);
@@ -324,6 +322,18 @@ fn find_member_to_change(cluster: &Cluster, node: &str) -> Result<Certificate, F
     found.ok_or_else(|| Failure::new(ErrorKind::NoSuchPeer, message))
 }
 
+fn require_other_admin(cluster: &Cluster, node: NodeId) -> Result<(), Failure> {
+    let admins = cluster.view.admins();
+    if admins
+        .iter()
+        .all(|admin| *admin == node || cluster.view.has_pending_rights(*admin))
+    {
+        let message = "that is the last administrator: make another one with `attic-node admin add NODE` first";
+        return Err(Failure::new(ErrorKind::Conflict, message));
+    }
+    Ok(())
+}
+
 fn is_of_older_version(cluster: &Cluster, node: NodeId) -> bool {
     cluster.label_of(node).runs_first_version()
 }
@@ -335,6 +345,7 @@ fn rights_reply(role: Role, scopes: &Scopes, pending: bool) -> MemberRightsReply
         write: patterns(scopes.write()),
         no_key: scopes.is_keyless(),
         pending,
+        unheard: false,
         unknown_caches: Vec::new(),
         keys_to_rotate: Vec::new(),
     }

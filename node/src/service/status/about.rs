@@ -1,15 +1,16 @@
 //! Builds the response to `GET about`: the node's version, caches and problems, limited by the caller's rights.
 
+use std::path::{self, Path};
 use std::sync::Arc;
 
 use url::Url;
 
-use crate::api::command_hints::{NodeLocation, ShellContext};
+use crate::api::command_hints::{NodeLocation, ShellContext, quote};
 use crate::api::failure::Failure;
-use crate::api::inspect::{NodeSummary, ReadableCache};
+use crate::api::inspect::{MachineShell, NodeSummary, ReadableCache};
 use crate::auth::Caller;
 use crate::cluster::network::names::{NodeLabel, agent_string};
-use crate::local_node::retention_period;
+use crate::local_node::{LocalNode, retention_period};
 use crate::service::Services;
 use crate::service::state::probes::ProbeFreshness;
 use crate::service::status::overview;
@@ -57,6 +58,7 @@ pub(crate) async fn describe_node(
         in_cluster: Some(cluster.is_some()),
         machine: None,
         cluster: None,
+        shell: None,
         caches: readable.collect(),
         problems,
     };
@@ -66,4 +68,33 @@ pub(crate) async fn describe_node(
         about.cluster = cluster.map(|cluster| cluster.name.clone());
     }
     Ok(about)
+}
+
+/// Adds how commands are typed on the node's machine, and rewrites the problems' commands so. It reveals file paths.
+pub(crate) fn add_shell(about: &mut NodeSummary, local: &LocalNode) {
+    let shell = machine_shell(local);
+    shell.adapt_problems(&mut about.problems);
+    about.shell = Some(MachineShell {
+        options: shell.options,
+        token_file: quote_absolute(&local.data.admin_token()),
+        is_nixos: Path::new("/etc/NIXOS").exists(),
+    });
+}
+
+/// How a user of the node's machine reaches this node. The data directory has its address and token.
+pub(crate) fn machine_shell(local: &LocalNode) -> ShellContext {
+    if local.config.is_system_service() {
+        return ShellContext::new(NodeLocation::Service);
+    }
+    let options = format!(" --data-dir {}", quote_absolute(local.data.root()));
+    ShellContext {
+        root_options: options.clone(),
+        options,
+        ..ShellContext::new(NodeLocation::RunByUser)
+    }
+}
+
+fn quote_absolute(file: &Path) -> String {
+    let absolute = path::absolute(file).unwrap_or_else(|_| file.to_owned());
+    quote(&absolute.to_string_lossy())
 }

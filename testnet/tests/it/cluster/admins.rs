@@ -194,3 +194,21 @@ fn a_right_to_a_cache_that_is_not_shared_is_warned_of() {
         .run_ok(&["member", "set", &id, "--write", "team"])
         .prints("\"team\" is not shared");
 }
+
+#[test]
+fn revoking_a_token_fails_on_a_member_whose_word_the_others_may_ignore() {
+    let cluster = ProcessCluster::new(2);
+    cluster.admit(1, &["--write", "main"]);
+    cluster.wait_writable(1, "main");
+    cluster[0].run_ok(&["cache", "create", "team", "--private"]);
+    let leaked = cluster[0].issue_token("ci", &["--pull", "team"]);
+    cluster[1].issue_token("own", &["--pull", "main"]);
+    let revoke = |node: usize, subject: &str| {
+        cluster[node].run(&["token", "revoke", "--sub", subject, "--no-confirm"])
+    };
+    revoke(1, "ci").exits_with(1).prints("on an administrator");
+    cluster[0].run_ok(&["token", "inspect", &leaked]);
+    revoke(1, "own").succeeds();
+    revoke(0, "ci").succeeds();
+    cluster[0].run(&["token", "inspect", &leaked]).fails();
+}

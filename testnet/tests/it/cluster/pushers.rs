@@ -111,7 +111,10 @@ fn commands_that_reach_no_member_say_so() {
     cluster[1].push(&[&bad]).succeeds();
     cluster[0].push(&[&old]).succeeds();
     pushed_by(&cluster[0], &bad);
+    cluster[0].run_ok(&["pin", "add", "main", "release", &old]);
+    cluster[0].issue_token("ci", &["--pull", "main"]);
     let thief = cluster[1].id();
+    let other = cluster[2].id();
     cluster[1].kill();
     cluster[2].kill();
 
@@ -119,7 +122,14 @@ fn commands_that_reach_no_member_say_so() {
     cluster[0]
         .run_ok(&["revoke", &thief, "--no-confirm"])
         .prints(unheard);
-    cluster[0].run_ok(&["rm", "main", &old]).prints(unheard);
+    for command in [
+        &["pin", "rm", "main", "release"][..],
+        &["rm", "main", &old],
+        &["token", "revoke", "--sub", "ci", "--no-confirm"],
+        &["member", "set", &other, "--read", "*"],
+    ] {
+        cluster[0].run_ok(command).prints(unheard);
+    }
     let quarantine = ["quarantine", "main", "--by-member", &thief];
     cluster[0]
         .run(&quarantine)
