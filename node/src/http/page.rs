@@ -63,7 +63,7 @@ fn file(status: StatusCode, kind: &str, text: &'static str) -> Option<Response<B
 const POLICY: &str = "default-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
     require-trusted-types-for 'script'";
 
-const FILES: [(&str, &str); 15] = [
+const FILES: [(&str, &str); 16] = [
     ("api.js", include_str!("page/api.js")),
     ("app.js", include_str!("page/app.js")),
     ("dom.js", include_str!("page/dom.js")),
@@ -73,6 +73,7 @@ const FILES: [(&str, &str); 15] = [
     ("mesh.js", include_str!("page/mesh.js")),
     ("overview.js", include_str!("page/overview.js")),
     ("paths.js", include_str!("page/paths.js")),
+    ("pins.js", include_str!("page/pins.js")),
     ("plot.js", include_str!("page/plot.js")),
     ("setup.js", include_str!("page/setup.js")),
     ("style.css", include_str!("page/style.css")),

@@ -1,4 +1,4 @@
-// Requests to the node, and the token, which lives in this tab alone.
+// Requests to the node, its latest description of itself, and the token, which lives in this tab alone.
 
 const KEY = "attic-node-token";
 
@@ -11,6 +11,14 @@ export class Refusal extends Error {
   }
 }
 
+/** Set before the first view is shown, and replaced by each health check. @type {About} */
+export let about;
+
+/** @param {About} latest */
+export function setAbout(latest) {
+  about = latest;
+}
+
 export const currentToken = () => sessionStorage.getItem(KEY);
 export const isSignedIn = () => currentToken() !== null;
 export const signOut = () => sessionStorage.removeItem(KEY);
@@ -18,7 +26,7 @@ export const signOut = () => sessionStorage.removeItem(KEY);
 /** @param {string} pasted */
 export async function signIn(pasted) {
   const token = pasted.replace(/^\W*Bearer\s|[^!-~]|["'`]/gi, "");
-  await call("GET about", [], undefined, token);
+  await call("GET about?shell=true", [], undefined, token);
   sessionStorage.setItem(KEY, token);
 }
 
@@ -37,7 +45,9 @@ export async function call(route, parts = [], body, token = currentToken()) {
     body: JSON.stringify(body),
     cache: "no-store",
     headers: { "Content-Type": "application/json", ...(token !== null && { Authorization: `Bearer ${token}` }) },
-    signal: AbortSignal.timeout(route === "GET about" ? 10_000 : 120_000),
+    signal: AbortSignal.timeout(route.startsWith("GET about") ? 10_000 : 120_000),
+  }).catch(() => {
+    throw new Error("the node does not answer");
   });
   if (response.ok) return JSON.parse((await response.text()) || "null");
   const error = await response.json().catch(() => ({ message: `the answer was ${response.status}` }));

@@ -1,20 +1,28 @@
 // The frame of the page: navigation, signing in, and the node's health.
 
-import { Refusal, call, currentToken, isSignedIn, signIn, signOut } from "./api.js";
-import { announce, banner, button, byId, card, field, form, h, note, prose, snippet, title, update } from "./dom.js";
+import { Refusal, about, call, currentToken, isSignedIn, setAbout, signIn, signOut } from "./api.js";
+import { announce, banner, button, byId, card, field, form, h, note, prose, refreshFollowers, snippet, title, update } from "./dom.js";
 import { machines } from "./machines.js";
 import { overview } from "./overview.js";
 import { paths } from "./paths.js";
 import { setup } from "./setup.js";
 import { tokens } from "./tokens.js";
+import { command } from "./words.js";
 
-/** @typedef {(about: About, parts: string[]) => Child[]} View */
+/** @typedef {(parts: string[]) => Child[]} View */
 
-/** @type {About | undefined} */
-let about;
+/** @returns {Problem} */
+const outage = () => ({
+  severity: "error",
+  title: "The node does not answer",
+  detail: "",
+  remedy: `Run \`${about ? command("doctor") : "attic-node doctor"}\` on its machine. This page keeps trying.`,
+});
+
+/** Whether the last health check has failed. */
+let isDown = false;
 
 function render() {
-  if (!about) return;
   /** @type {Record<string, View>} */
   const views = {
     Use: setup,
@@ -30,13 +38,13 @@ function render() {
   update(byId("views"), ...(isSignedIn() ? links : []));
   update(byId("account"), isSignedIn() ? button("Sign out", leave)
     : current ? h("a", { href: "#overview" }, "Sign in") : h("a", { href: "#use" }, "Use this cache"));
-  update(byId("version"), `attic-node ${about.version} at ${location.host}`);
-  byId("view").replaceChildren(h("div", {}, ...(current ? views[current](about, parts) : signInView(about))));
+  byId("view").replaceChildren(h("div", {}, ...(current ? views[current](parts) : signInView())));
   document.title = `${current ?? "Sign in"} · ${about.machine ?? "attic-node"}`;
 }
 
 function navigate() {
-  if (about) showHealth(about.problems);
+  if (!about) return;
+  showHealth();
   render();
   document.querySelector("h1")?.focus();
 }
@@ -46,9 +54,9 @@ function leave() {
   location.replace(location.pathname);
 }
 
-/** @param {About} about */
-function signInView(about) {
+function signInView() {
   const token = h("input", { type: "password", required: "", autocomplete: "off" });
+  const usualDirectory = about.service ? "/var/lib/attic-node" : "~/.local/share/attic-node";
   const submit = async () => {
     await signIn(token.value);
     await checkHealth();
@@ -58,17 +66,17 @@ function signInView(about) {
     title("Sign in to see this node at work"),
     note("The dashboard shows the builds and time that the cache has saved, the members and their traffic, and who stores each path."),
     card("1. Print the admin token",
-      prose("Run this on the node's machine. If the node has another data directory, the file is there. The demo prints its token."),
-      snippet(about.service ? "sudo cat /var/lib/attic-node/admin-token" : "cat ~/.local/share/attic-node/admin-token")),
+      prose(`Run this on the node's machine. ${about.shell ? "" : "If the node has another data directory, the file is there. "}The demo prints its token.`),
+      snippet(`${about.service ? "sudo " : ""}cat ${about.shell?.token_file ?? `${usualDirectory}/admin-token`}`)),
     card("2. Paste it", form([field("Token", token)], "Sign in", submit),
       note("It stays in this tab. Any other token works too, and shows the caches that it may read.")),
     h("p", {}, "Nix needs no sign-in for a public cache: ", h("a", { href: "#use" }, "see how to set it up"), "."),
   ];
 }
 
-/** @param {Problem[]} problems */
-function showHealth(problems) {
-  const isWell = problems.every(({ severity }) => severity === "notice");
+function showHealth() {
+  const problems = isDown ? [outage()] : about.problems;
+  const isHealthy = problems.every(({ severity }) => severity === "notice");
   /** @param {Problem} problem */
   const show = ({ severity, title, detail, remedy }) => banner(severity, `${title}.`, detail && note(detail), prose(remedy));
   // A closed laptop is everyday life, so notices are folded away, and no news for somebody who looks for a path.
@@ -76,36 +84,42 @@ function showHealth(problems) {
   const notices = isForOperator ? problems.filter(({ severity }) => severity === "notice") : [];
   const isOpen = byId("health").querySelector("details")?.open;
   update(byId("health"),
-    isWell && banner("good", "This node is healthy."),
+    isHealthy && banner("good", "This node is healthy."),
     ...problems.filter(({ severity }) => severity !== "notice").map(show),
     notices.length > 0 && h("details", isOpen ? { open: "" } : {},
       h("summary", { class: "soft" }, notices.map(({ title }) => `${title}.`).join(" ")), ...notices.map(show)));
 }
 
+/** The part of the node's description on which the views depend. @param {About} about */
+const outline = ({ caches, in_cluster }) => JSON.stringify([caches, in_cluster]);
+
 /** @returns {Promise<void>} */
 async function checkHealth() {
   const token = currentToken();
   try {
-    const answer = await call("GET about");
+    const answer = await call("GET about?shell=true");
     // After a sign-in, a late response would bring the earlier rights back.
     if (token !== currentToken()) return;
     const isFirst = !about;
-    about = answer;
+    const hasChanged = isFirst || isDown || outline(answer) !== outline(about);
+    setAbout(answer);
+    isDown = false;
     update(byId("names"), about.machine ?? "attic-node",
       about.machine && h("small", {}, about.cluster ? `in cluster ${about.cluster}` : "in no cluster"));
-    showHealth(about.problems);
+    update(byId("version"), `attic-node ${about.version} at ${location.host}`);
     if (isFirst) render();
+    else if (hasChanged) refreshFollowers();
   } catch (error) {
     if (token !== currentToken()) return;
     if (error instanceof Refusal && error.status === 403 && isSignedIn()) {
       signOut();
       announce(`You were signed out: ${error.message}.`, "error");
-      about = undefined;
-      return checkHealth();
+      await checkHealth();
+      return navigate();
     }
-    const remedy = "Run `attic-node doctor` on its machine. This page keeps trying.";
-    showHealth([{ severity: "error", title: "The node does not answer", detail: "", remedy }]);
+    isDown = true;
   }
+  showHealth();
 }
 
 async function watchHealth() {
@@ -114,4 +128,7 @@ async function watchHealth() {
 }
 
 addEventListener("hashchange", navigate);
+// The last check may be old, and a view that fails must not stand below "healthy".
+addEventListener("hashchange", checkHealth);
+document.addEventListener("visibilitychange", checkHealth);
 watchHealth();

@@ -2,6 +2,8 @@
 
 import { sentence } from "./words.js";
 
+const RETRY_SECONDS = 3;
+
 /** @param {string} id */
 export const byId = (id) => /** @type {HTMLElement} */ (document.getElementById(id));
 
@@ -37,26 +39,51 @@ export function update(parent, ...children) {
 }
 
 /**
+ * Calls `refresh` while `element` is shown, whenever the caches change or the node is back after an outage.
+ * @template {HTMLElement} Follower
+ * @param {Follower} element @param {() => unknown} refresh
+ */
+export function follow(element, refresh) {
+  element.toggleAttribute("data-follows", true);
+  element.addEventListener("refresh", refresh);
+  return element;
+}
+
+export function refreshFollowers() {
+  for (const element of document.querySelectorAll("[data-follows]")) element.dispatchEvent(new Event("refresh"));
+}
+
+/**
  * A region that loads its content, and again every few `seconds` while it is shown; less often if that stays slow.
+ * It also follows the node, and soon repeats a load that has failed.
  * @param {number} seconds 0 for never @param {() => Promise<Child[]>} load
  */
 export function live(seconds, load) {
   const region = h("div", {}, note("Loading…"));
   let newest = 0;
+  let timer = 0;
   let lastDurations = [0, 0];
   const reload = async () => {
     const [turn, started] = [++newest, performance.now()];
-    const children = await load().catch((error) => [note(sentence(error))]);
+    let pause = seconds;
+    const children = await load().catch((error) => {
+      pause = RETRY_SECONDS;
+      return [note(sentence(error))];
+    });
     lastDurations = [lastDurations[1], performance.now() - started];
-    if (turn === newest) update(region, ...children);
+    if (turn !== newest) return;
+    update(region, ...children);
+    later(pause);
   };
-  const later = () => seconds && setTimeout(async () => {
-    if (!region.isConnected) return;
-    if (!document.hidden) await reload();
-    later();
-  }, Math.max(seconds * 1000, Math.min(20 * Math.min(...lastDurations), 60_000)));
-  reload().then(later);
-  return Object.assign(region, { reload });
+  /** @param {number} pause */
+  const later = (pause) => {
+    clearTimeout(timer);
+    if (pause === 0) return;
+    timer = setTimeout(() => region.isConnected && (document.hidden ? later(pause) : reload()),
+      Math.max(pause * 1000, Math.min(20 * Math.min(...lastDurations), 60_000)));
+  };
+  reload();
+  return Object.assign(follow(region, reload), { reload });
 }
 
 /** Sets the parts between backticks as code. @param {string} text */
@@ -95,11 +122,37 @@ export const field = (label, control) => h("label", {}, label, control);
 /** @param {string[]} options */
 export const select = (options) => h("select", {}, ...options.map((option) => h("option", {}, option)));
 
+/** A list that follows the node. If the chosen option goes, its form demands a new choice. @param {() => string[]} options */
+export function liveSelect(options) {
+  const list = Object.assign(select(options()), { required: true });
+  return follow(list, () => {
+    const chosen = list.value;
+    update(list, ...select(options()).children);
+    list.value = chosen;
+  });
+}
+
+/** @param {string[]} items */
+export const bullets = (items) => items.length > 0 && h("ul", {}, ...items.map((item) => h("li", {}, item)));
+
 /** @param {string} text */
 export function announce(text, tone = "good") {
   const message = banner(tone, text);
-  byId("message").replaceChildren(message);
+  // A dialog covers the rest of the page.
+  (document.querySelector("dialog[open] [role=alert]") ?? byId("message")).replaceChildren(message);
   setTimeout(() => message.remove(), tone === "good" ? 4000 : 15_000);
+}
+
+/**
+ * Reports a change. The node's caveats stay until they are dismissed, also in other views.
+ * @param {string} done a sentence without its full stop @param {Outcome} outcome
+ */
+export function conclude(done, outcome) {
+  if (!outcome?.caveats) return announce(`${done}.`);
+  const lines = outcome.caveats.map(({ kind, text }) => (kind === "item" ? note(text) : prose(sentence(text))));
+  const report = banner("warning", `${done}, but note:`, ...lines, h("div", { class: "row" }, button("Dismiss", () => report.remove())));
+  byId("outcome").prepend(report);
+  report.scrollIntoView({ block: "nearest" });
 }
 
 /** Runs one action of a control at a time, and shows its failure. @param {HTMLElement} control @param {() => unknown} action */
@@ -136,7 +189,7 @@ export function form(fields, label, action) {
 
 /** Shows a dialog until it is closed. @param {string} heading @param {Child[]} children */
 export function modal(heading, ...children) {
-  const dialog = h("dialog", { "aria-label": heading }, h("h2", {}, heading), ...children);
+  const dialog = h("dialog", { "aria-label": heading }, h("h2", {}, heading), ...children, h("div", { role: "alert" }));
   dialog.onclose = () => dialog.remove();
   document.body.append(dialog);
   dialog.showModal();
@@ -144,22 +197,25 @@ export function modal(heading, ...children) {
 }
 
 /**
- * A button that asks before it acts. `warnings` loads further effects for the question.
- * @param {string} verb @param {string} object @param {string} effect @param {() => unknown} action
- * @param {() => Promise<Child[]>} warnings
+ * Acts only after a confirmation.
+ * @param {string} verb @param {string} object @param {Child[]} effects @param {() => unknown} action
  */
-export function dangerous(verb, object, effect, action, warnings = async () => []) {
-  const name = `${verb} ${object}`;
-  return button(verb, async () => {
-    const confirm = () => {
-      dialog.close();
-      return action();
-    };
-    const dialog = modal(`${name}?`, note(effect), ...await warnings(), h("div", { class: "row" },
-      button("Cancel", () => dialog.close()),
-      button(`Yes, ${verb.toLowerCase()}`, confirm, { class: "error" })));
-  }, { class: "error", "aria-label": name });
+export function ask(verb, object, effects, action) {
+  const confirm = () => {
+    dialog.close();
+    return action();
+  };
+  const dialog = modal(`${verb} ${object}?`, ...effects, h("div", { class: "row" },
+    button("Cancel", () => dialog.close()),
+    button(`Yes, ${verb.toLowerCase()}`, confirm, { class: "error" })));
 }
+
+/**
+ * A button that asks before it acts. The effects are loaded when it is pressed, so that they are current.
+ * @param {string} verb @param {string} object @param {() => Child[] | Promise<Child[]>} effects @param {() => unknown} action
+ */
+export const dangerous = (verb, object, effects, action) =>
+  button(verb, async () => ask(verb, object, await effects(), action), { class: "error", "aria-label": `${verb} ${object}` });
 
 /** @param {string} text */
 export function snippet(text) {

@@ -1,7 +1,7 @@
 // The top of the overview: the machines that need attention, whether builds are safely copied, and the work
 // that the cache has saved.
 
-import { call } from "./api.js";
+import { about, call } from "./api.js";
 import { banner, card, figures, h, note, prose } from "./dom.js";
 import { bytes, count, date, span, sum } from "./words.js";
 
@@ -39,7 +39,7 @@ function troubles(peers) {
     }
   }
   return [...byTitle].map(([title, { severity, names }]) => banner(severity, `${names.join(", ")}: ${title}.`,
-    prose(`\`sudo attic-node status\` on ${names.length > 1 ? "each" : "that"} machine gives the cause and the remedy.`)));
+    prose(`\`${about.service ? "sudo " : ""}attic-node status\` on ${names.length > 1 ? "each" : "that"} machine gives the cause and the remedy.`)));
 }
 
 /** @param {string} whose @param {OwnBuilds | undefined} builds */

@@ -1,9 +1,9 @@
 // The members of the cluster: their state and rights, inviting and revoking.
 
-import { call } from "./api.js";
-import { announce, button, card, dangerous, field, form, h, live, modal, note, prose, select, snippet, table, title, update } from "./dom.js";
+import { about, call } from "./api.js";
+import { button, card, conclude, dangerous, field, form, h, live, liveSelect, modal, note, prose, select, snippet, table, title, update } from "./dom.js";
 import { badges } from "./mesh.js";
-import { asAdmin, bytes, date, shortId } from "./words.js";
+import { adminCommand, bytes, date, shortId } from "./words.js";
 
 /** @type {Record<string, string>} */
 const TONES = { connected: "good", away: "away", banned: "error" };
@@ -23,13 +23,11 @@ function route(peer) {
   return peer.route === "direct" ? `direct, ${address}` : address;
 }
 
-/** @param {string[]} names @param {string} program */
-const rotations = (names, program) =>
-  names.length > 0 && h("div", {}, prose("It may know the signing keys of these caches. Quarantine what it may have pushed, then replace them and end each old key:"),
-    snippet(names.map((name) => `${program} key rotate ${name}\n${program} key retire ${name} KEY`).join("\n")));
+/** Members choose their own names, and two may have the same. @param {Peer} peer */
+const fullName = ({ name, node }) => (name ? `${name} (${shortId(node)})` : node);
 
-/** @param {Peer} peer @param {(reply: RightsReply) => Promise<void>} done */
-function editRights(peer, done) {
+/** @param {Peer} peer @param {() => Promise<void>} reload */
+function editRights(peer, reload) {
   const [read, write] = [peer.read, peer.write].map((list) => h("input", { value: list.join(" "), autocapitalize: "off", spellcheck: "false" }));
   const role = select(["member", "keeper", "administrator"]);
   role.value = peer.admin ? "administrator" : peer.role;
@@ -44,39 +42,32 @@ function editRights(peer, done) {
   /** @param {HTMLInputElement} input */
   const words = (input) => input.value.split(/[\s,]+/).filter(Boolean);
   const save = async () => {
+    const reply = role.value === "administrator"
+      ? await call("PUT peers/*/admin", [peer.node])
+      : await call("PATCH peers/*/rights", [peer.node], { role: role.value, read: words(read), write: words(write), demote: peer.admin });
     dialog.close();
-    if (role.value === "administrator") return done(await call("PUT peers/*/admin", [peer.node]));
-    if (peer.admin) await call("DELETE peers/*/admin", [peer.node]);
-    return done(await call("PATCH peers/*/rights", [peer.node], { role: role.value, read: words(read), write: words(write) }));
+    conclude(reply.pending ? "Saved; it gains the rights when it next meets an administrator" : "Saved", reply);
+    await reload();
   };
   const editor = form([field("Role", role), field("Reads", read), field("Writes", write), explanation], "Save", save);
   editor.append(button("Cancel", () => dialog.close()));
-  const dialog = modal(`Rights of ${peer.name ?? peer.node}`, editor);
+  const dialog = modal(`Rights of ${fullName(peer)}`, editor);
 }
 
-/** @param {string} program */
-function members(program) {
-  const advice = h("div", { role: "status" });
+/** @param {HTMLElement} invitation shown only while this node may invite */
+function members(invitation) {
   /** @param {Peer} peer */
   const revoke = async (peer) => {
-    const { caches = [], keys_to_rotate = [], open_tickets = [], was_admin } = await call("POST peers/*/revoke", [peer.node], {});
-    update(advice,
-      was_admin && prose(`It was an administrator. If somebody else may read its disk, run \`${program} cluster refound\`.`),
-      ...open_tickets.map((id) => prose(`An open ticket lets it in again. Withdraw it: \`${program} ticket revoke ${id}\``)),
-      rotations(keys_to_rotate, program),
-      caches.length > 0 && prose(`It made these caches, which only new ones can replace: ${caches.join(", ")}.`));
+    conclude(`Revoked ${fullName(peer)}`, await call("POST peers/*/revoke", [peer.node], {}));
     await list.reload();
-    announce("Revoked.");
   };
-  /** @param {RightsReply} reply */
-  const changed = async ({ pending, unknown_caches, keys_to_rotate }) => {
-    update(advice, unknown_caches.length > 0 && prose(`No cache matches: ${unknown_caches.join(", ")}.`), rotations(keys_to_rotate, program));
-    await list.reload();
-    announce(pending ? "Saved. It gains the rights when it next meets an administrator." : "Saved.");
-  };
+  const revokeEffects = () => [
+    note("It is shut out of the cluster, and needs a new ticket to return. "
+      + "The cluster loses the paths that only it stores, and the tokens that it has issued stop working on the others."),
+  ];
   /** @param {Peer} peer @param {boolean} mayChange */
   const row = (peer, mayChange) => {
-    const name = peer.name ?? peer.node;
+    const name = fullName(peer);
     const problems = peer.verdict?.problems ?? [];
     const tone = problems[0]?.severity ?? TONES[peer.state];
     const health = peer.verdict && problems.length === 0 ? ", healthy" : "";
@@ -91,8 +82,8 @@ function members(program) {
       Traffic: !peer.is_self && withDetails("", `${bytes(peer.sent_bytes)} sent`, `${bytes(peer.received_bytes)} received`),
       ...(mayChange && {
         Actions: !peer.is_self && h("div", { class: "row" },
-          button("Rights", () => editRights(known.get(peer.node) ?? peer, changed), { "aria-label": `Rights of ${name}` }),
-          dangerous("Revoke", name, "It is shut out of the cluster, and needs a new ticket to return.", () => revoke(peer))),
+          button("Rights", () => editRights(known.get(peer.node) ?? peer, list.reload), { "aria-label": `Rights of ${name}` }),
+          dangerous("Revoke", name, revokeEffects, () => revoke(peer))),
       }),
     };
   };
@@ -102,6 +93,8 @@ function members(program) {
     const peers = await call("GET peers?all=true&verdicts=true");
     for (const peer of peers) known.set(peer.node, peer);
     const mayChange = peers.some((peer) => peer.is_self && peer.admin);
+    // The first ticket makes the cluster.
+    invitation.hidden = !mayChange && peers.some((peer) => peer.is_self);
     const present = peers.filter((peer) => peer.state !== "left");
     const left = peers.length - present.length;
     return [
@@ -111,26 +104,35 @@ function members(program) {
       present.length > 1 && !mayChange && note("Only an administrator can invite, revoke and change rights."),
     ];
   });
-  return card("Members", list, advice);
+  return card("Members", list);
 }
 
-/** @param {string} program */
-async function tickets(program) {
-  // A node in no cluster has none.
-  const known = await call("GET cluster/tickets").catch(() => []);
+async function tickets() {
+  const known = about.in_cluster ? await call("GET cluster/tickets") : [];
   const rows = known.filter(({ withdrawn }) => !withdrawn).map(({ id, uses_left, role, read, write, expires }) => ({
     Ticket: h("code", {}, id),
     Admits: uses_left === undefined ? "any number" : `${uses_left} more`,
     Grants: withDetails(role, `reading ${caches(read)}`, `writing ${caches(write)}`),
     Expires: date(expires),
   }));
-  return rows.length > 0 ? [table(rows, ""), prose(`These are the valid tickets that this node knows. \`${program} ticket revoke ID\` withdraws one.`)] : [];
+  return rows.length > 0 ? [table(rows, ""), prose(`These are the valid tickets that this node knows. \`${adminCommand("ticket revoke ID")}\` withdraws one.`)] : [];
 }
 
-/** @param {About} about */
-function invitation(about) {
-  const names = about.caches.map(({ name }) => name);
-  const [read, write] = [select(["public caches", "all caches", ...names]), select(["no cache", ...names])];
+/** The first ticket makes a cluster, which gets the public caches. @param {CacheView} cache */
+const isOfCluster = (cache) => (about.in_cluster ? cache.shared : cache.public);
+
+async function localCaches() {
+  const names = about.caches.filter((cache) => !isOfCluster(cache)).map(({ name }) => name);
+  const when = about.in_cluster ? "" : " after the first ticket";
+  return names.map((name) =>
+    prose(`Members do not get the local cache “${name}”. To share it${when}, run \`${adminCommand(`cache configure ${name} --share`)}\`.`));
+}
+
+function invitation() {
+  // Rights name a cache as the cluster does.
+  const names = () => about.caches.filter(isOfCluster).map(({ name, founded_as }) => founded_as ?? name);
+  const read = liveSelect(() => ["public caches", "all caches", ...names()]);
+  const write = liveSelect(() => ["no cache", ...names()]);
   const result = h("div", { role: "status" });
   const invite = async () => {
     const terms = {
@@ -145,18 +147,14 @@ function invitation(about) {
     update(result,
       prose("Run this on the new machine within 7 days, in a network from which it reaches this one. It works once; treat it like a password."),
       snippet(command.replace("TICKET", ticket)),
+      note("On NixOS, it prints the options for the module instead."),
       !about.service && prose("For a node in the foreground, run `attic-node join TICKET` instead."));
   };
-  return card("Invite a machine", form([field("It may read", read), field("It may push to", write)], "Make a ticket", invite), result,
-    live(3, () => tickets(asAdmin(about))));
+  return card("Invite a machine", form([field("It may read", read), field("It may push to", write)], "Make a ticket", invite),
+    live(0, localCaches), result, live(3, tickets));
 }
 
-/** @param {About} about */
-export function machines(about) {
-  const inviting = live(0, async () => {
-    const self = (await call("GET peers?all=true")).find(({ is_self }) => is_self);
-    // The first ticket makes the cluster.
-    return [(!self || self.admin) && invitation(about)];
-  });
-  return [title("Machines"), members(asAdmin(about)), inviting];
+export function machines() {
+  const inviting = Object.assign(invitation(), { hidden: true });
+  return [title("Machines"), members(inviting), inviting];
 }

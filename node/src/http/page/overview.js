@@ -1,12 +1,12 @@
 // The node at a glance: its savings, the members, traffic, builds, caches, recent pushes and the next collection.
 
-import { call } from "./api.js";
+import { about, call } from "./api.js";
 import { card, figures, h, live, note, prose, table, title } from "./dom.js";
 import { headline } from "./headline.js";
 import { mesh } from "./mesh.js";
 import { pathLink } from "./paths.js";
 import { SOURCES, plot } from "./plot.js";
-import { asAdmin, bytes, count, date, pusherName, span, sum } from "./words.js";
+import { adminCommand, bytes, count, date, pusherName, span, sum } from "./words.js";
 
 /** A figure that is zero or not in use is left out. */
 async function numbers() {
@@ -38,8 +38,7 @@ async function builds() {
   return [rows.length > 0 && card("Builds under way", table(rows, ""))];
 }
 
-/** @param {About} about */
-async function caches(about) {
+async function caches() {
   const usage = about.admin ? (await call("GET usage")).caches : [];
   const rows = about.caches.map((cache) => {
     const size = usage.find(({ name }) => name === cache.name);
@@ -62,8 +61,7 @@ async function pushes() {
   return [table(rows, "Nothing was pushed since the node started.")];
 }
 
-/** @param {About} about */
-async function collection(about) {
+async function collection() {
   const [status, next] = await Promise.all([call("GET status?recent=true"), call("GET gc/next")]);
   const paths = next.expired.reduce((total, { paths }) => total + paths, next.evicted_paths);
   const rows = next.expired.flatMap(({ cache, named = [] }) =>
@@ -71,12 +69,11 @@ async function collection(about) {
   return [
     prose(`Due ${date(status.next_collection_at)}. As of now it would remove ${count(paths, "path")} and free ${bytes(next.freed_bytes)}.`),
     rows.length > 0 && table(rows, ""),
-    paths > rows.length && prose(`\`${asAdmin(about)} gc --dry-run\` shows more.`),
+    paths > rows.length && prose(`\`${adminCommand("gc --dry-run")}\` shows more.`),
   ];
 }
 
-/** @param {About} about */
-export const overview = (about) => [
+export const overview = () => [
   title("Overview"),
   about.admin ? live(5, headline) : note("The admin token also shows savings, traffic, sizes, machines and tokens."),
   about.admin && card("Cluster", mesh()),
@@ -84,6 +81,6 @@ export const overview = (about) => [
   about.admin && card("Served to Nix in the last 24 hours", live(5, plot)),
   card("Recent pushes", live(2, pushes)),
   about.admin && card("This machine", live(3, numbers)),
-  card("Caches", live(2, () => caches(about))),
-  about.admin && card("Next garbage collection", live(300, () => collection(about))),
+  card("Caches", live(2, caches)),
+  about.admin && card("Next garbage collection", live(300, collection)),
 ];

@@ -1,7 +1,8 @@
 // Searching a cache, and one path with its closure, holders, referrers and pins.
 
-import { call } from "./api.js";
-import { announce, button, card, dangerous, field, figures, form, h, live, note, select, snippet, table, title } from "./dom.js";
+import { about, call } from "./api.js";
+import { bullets, button, card, conclude, dangerous, field, figures, form, h, live, liveSelect, note, snippet, table, title, update } from "./dom.js";
+import { pinForm, pinTable } from "./pins.js";
 import { bytes, count, date, pusherName, span } from "./words.js";
 
 const HASH_LENGTH = 32;
@@ -13,29 +14,46 @@ export const pathLink = (cache, path) =>
 /** Outlasts a visit to one of the results. */
 let lastQuery = "";
 
-/** @param {string[]} names @param {string} [chosen] */
-function search(names, chosen) {
-  const query = h("input", { type: "search", value: chosen ? "" : lastQuery, autocapitalize: "off", spellcheck: "false" });
-  const cache = select(["all caches", ...names]);
-  if (chosen) cache.value = chosen;
+const readable = () => about.caches.filter(({ rights }) => rights.r);
+
+/** Fails for a cache that this token may not read, as when it is gone. @param {string} name */
+function findCache(name) {
+  const cache = readable().find((cache) => cache.name === name);
+  if (!cache) throw new Error(`this token may pull from no cache that is called “${name}”`);
+  return cache;
+}
+
+/** @param {string} [chosen] */
+function search(chosen) {
+  /**
+   * The search that is shown, kept in the browser's history for the way back. `cache` is empty for all caches.
+   * `pages` has an entry for each page after the first: the caches that have more, and where they go on.
+   * @type {{ text: string, cache: string, pages: Record<string, string>[] }}
+   */
+  let shown = history.state ?? { text: chosen ? "" : lastQuery, cache: chosen ?? "", pages: [] };
+  const names = () => readable().map(({ name }) => name);
+  const query = h("input", { type: "search", value: shown.text, autocapitalize: "off", spellcheck: "false" });
+  const cache = liveSelect(() => ["all caches", ...names()]);
+  if (shown.cache) cache.value = shown.cache;
   const summary = h("p", { class: "soft", role: "status" });
-  /** For each page up to the one that is shown: the caches that have more, and where they go on. @type {Record<string, string>[]} */
-  let pages = [];
-  /** @param {typeof pages} next */
-  const turn = (next) => {
-    pages = next;
+  /** @param {typeof shown} next */
+  const show = (next) => {
+    shown = next;
+    history.replaceState(shown, "");
     return results.reload();
   };
+  const begin = () => show({ text: query.value, cache: cache.selectedIndex ? cache.value : "", pages: [] });
   /** @type {Record<string, string>} */
   let following = {};
   /** @type {ReturnType<typeof live>} */
   const results = live(0, async () => {
-    if (pages.length === 0) {
-      lastQuery = query.value;
-      pages = [Object.fromEntries((cache.selectedIndex ? [cache.value] : names).map((name) => [name, ""]))];
-    }
-    const searched = Object.entries(pages[pages.length - 1]);
-    const found = await Promise.all(searched.map(([name, after]) => call("GET caches/*/search?q=*&after=*", [name, lastQuery, after])));
+    const { text, pages } = shown;
+    lastQuery = text;
+    summary.textContent = "";
+    if (names().length === 0) return [note("This needs a token that may pull from a cache.")];
+    const starts = pages.at(-1) ?? Object.fromEntries((shown.cache ? [findCache(shown.cache).name] : names()).map((name) => [name, ""]));
+    const searched = Object.entries(starts).filter(([name]) => names().includes(name));
+    const found = await Promise.all(searched.map(([name, after]) => call("GET caches/*/search?q=*&after=*", [name, text, after])));
     const rows = searched.flatMap(([name], at) =>
       found[at].paths.map(({ path, nar_size, from_nix_store }) => ({
         Path: pathLink(name, path),
@@ -43,40 +61,19 @@ function search(names, chosen) {
         Size: bytes(nar_size),
       })));
     following = Object.fromEntries(searched.flatMap(([name], at) => (found[at].next ? [[name, found[at].next]] : [])));
-    const [hasPrevious, hasNext] = [pages.length > 1, Object.keys(following).length > 0];
-    const page = hasPrevious || hasNext ? ` on page ${pages.length}. Each page is sorted by itself` : "";
+    const [hasPrevious, hasNext] = [pages.length > 0, Object.keys(following).length > 0];
+    const page = hasPrevious || hasNext ? ` on page ${pages.length + 1}. Each page is sorted by itself` : "";
     summary.textContent = rows.length > 0 ? `${count(rows.length, "path")} shown${page}.` : "No path matches.";
     return [
       (hasPrevious || hasNext) && h("div", { class: "row" },
-        hasPrevious && button("Previous page", () => turn(pages.slice(0, -1))),
-        hasNext && button("Next page", () => turn([...pages, following]))),
+        hasPrevious && button("Previous page", () => show({ ...shown, pages: shown.pages.slice(0, -1) })),
+        hasNext && button("Next page", () => show({ ...shown, pages: [...shown.pages, following] }))),
       rows.length > 0 && table(rows, ""),
     ];
   });
-  cache.onchange = () => turn([]);
+  cache.onchange = begin;
   const fields = [field("Name, hash or store path", query), field("Cache", cache)];
-  return [title("Paths"), card("Find a path", form(fields, "Search", () => turn([])), summary, results)];
-}
-
-/** @param {string} cache @param {PathReport} report @param {() => Promise<void>} reload */
-function pins(cache, { path, pins }, reload) {
-  // A pin with the name of another one would replace it, so the hash is part of the proposal.
-  const proposal = `${path.slice(HASH_LENGTH + 1, 132).replace(/^\.|[?=]/g, "_")}-${path.slice(0, 7)}`;
-  const name = h("input", { required: "", value: proposal });
-  const pin = async () => {
-    await call("PUT caches/*/pins/*", [cache, name.value.trim()], { path });
-    await reload();
-    announce("Pinned.");
-  };
-  /** @param {string} pin */
-  const unpin = (pin) => button("Unpin", async () => {
-    await call("DELETE caches/*/pins/*", [cache, pin]);
-    await reload();
-    announce("Unpinned.");
-  }, { "aria-label": `Unpin ${pin}` });
-  return card("Pins",
-    table(pins.map((pin) => ({ Pin: pin, Action: unpin(pin) })), "A pin protects this path and its closure from removal."),
-    pins.length === 0 && form([field("Name of the pin", name)], "Pin", pin));
+  return [title("Paths"), card("Find a path", form(fields, "Search", begin), summary, results)];
 }
 
 /** @param {Pusher | null} pusher */
@@ -87,10 +84,13 @@ function pushed(pusher) {
 }
 
 /** @param {PathReport} report */
-function stored({ here, holders, durable, has_bucket }) {
-  const places = [here && "this node", ...holders, durable && "the bucket"];
+function stored({ here, holders, holders_off, durable, has_bucket }) {
+  const members = holders.map((name) => (holders_off.includes(name) ? `${name} (off)` : name));
+  const places = [here && "this node", ...members, durable && "the bucket"];
   const lack = has_bucket && !durable ? " It is not in the bucket." : "";
-  return `Stored by: ${places.filter(Boolean).join(", ") || "no known machine"}.${lack}`;
+  const isOutOfReach = !here && !durable && holders.length > 0 && holders_off.length === holders.length;
+  return `Stored by: ${places.filter(Boolean).join(", ") || "no known machine"}.${lack}`
+    + (isOutOfReach ? " No machine that stores it can be reached now." : "");
 }
 
 /** @param {PathReport} report */
@@ -112,49 +112,66 @@ function lifetime(cache, report) {
     report.reference_count > rows.length && note(`And ${count(report.reference_count - rows.length, "other path")}.`));
 }
 
-/** @param {About} about @param {CacheView} cache @param {string} path */
-function details(about, cache, path) {
-  const [hash, name] = [path.slice(0, HASH_LENGTH), path.slice(HASH_LENGTH + 1)];
-  const remove = async () => {
-    const { pinned } = await call("POST caches/*/remove", [cache.name], { paths: [hash] });
-    if (pinned.length > 0) throw new Error(`the pin “${pinned[0].pin}” needs this path: unpin it first`);
-    location.hash = "paths";
-    announce("Deleted.");
+/** @param {string} cache @param {string} path */
+function deletion(cache, path) {
+  /** @param {boolean} dry_run */
+  const remove = async (dry_run) => {
+    const reply = await call("POST caches/*/remove", [cache], { paths: [path.slice(0, HASH_LENGTH)], dry_run });
+    if (reply.absent.length > 0) throw new Error("the cache no longer has this path");
+    if (reply.pinned.length > 0) throw new Error(`${reply.caveats?.[0].text}; unpin it first`);
+    return reply;
   };
-  const neededBy = async () => {
-    const { needed_by = [] } = await call("POST caches/*/remove", [cache.name], { paths: [hash], dry_run: true });
-    if (needed_by.length === 0) return [];
-    const advice = await call("GET advice");
-    return [h("p", {}, advice.needed_paths), h("ul", {}, ...needed_by.map((path) => h("li", {}, path)))];
-  };
-  /** @type {ReturnType<typeof live>} */
-  const region = live(0, async () => {
-    const report = await call("GET caches/*/paths/*", [cache.name, hash]);
-    const isCached = !report.from_nix_store;
+  const effects = async () => {
+    const { needed_by = [] } = await remove(true);
     return [
-      card(`${isCached ? "In" : "Shared with the readers of"} “${cache.name}”`,
-        snippet(`${cache.store_dir}/${report.path}`),
+      note("It leaves this cache, here and on each member that learns of this. A new push restores it."),
+      needed_by.length > 0 && h("p", {}, (await call("GET advice")).needed_paths),
+      bullets(needed_by),
+    ];
+  };
+  return dangerous("Delete", path, effects, async () => {
+    conclude("Deleted", await remove(false));
+    location.hash = "paths";
+  });
+}
+
+/** @param {string} cache @param {PathReport} report */
+const closure = (cache, report) => card("Closure, largest first",
+  table(report.closure.map(({ path, nar_size }) => ({ Path: pathLink(cache, path), Size: bytes(nar_size) })), ""),
+  report.closure_paths > report.closure.length && note(`And ${count(report.closure_paths - report.closure.length, "smaller path")}.`),
+  report.closure_missing > 0 && note(`It also needs ${count(report.closure_missing, "path")} from other caches.`));
+
+/** @param {string} cache @param {string} path */
+function details(cache, path) {
+  const [hash, name] = [path.slice(0, HASH_LENGTH), path.slice(HASH_LENGTH + 1)];
+  const reload = () => region.reload();
+  // Versions of a package have the same name, so the hash is part of the pin's.
+  const proposal = `${name.slice(0, 99).replace(/^\.|[?=]/g, "_")}-${hash.slice(0, 7)}`;
+  // The form stands outside the region, so that an update keeps what was typed.
+  const pinning = Object.assign(pinForm(cache, path, proposal, reload), { hidden: true });
+  const below = h("div");
+  /** @type {ReturnType<typeof live>} */
+  const region = live(5, async () => {
+    const { store_dir, rights } = findCache(cache);
+    const report = await call("GET caches/*/paths/*", [cache, hash]);
+    const isCached = !report.from_nix_store;
+    pinning.hidden = !isCached || !about.admin || report.pins.length > 0;
+    update(below, closure(cache, report));
+    return [
+      card(`${isCached ? "In" : "Shared with the readers of"} “${cache}”`,
+        snippet(`${store_dir}/${report.path}`),
         figures({ Size: bytes(report.nar_size), Closure: count(report.closure_paths, "path"), "Size of the closure": bytes(report.closure_bytes) }),
         isCached && h("p", {}, pushed(report.pushed_by)),
         h("p", {}, isCached
           ? stored(report)
           : "Members fetch it from this machine's Nix store. The cache has no copy until it is pushed."),
-        isCached && Boolean(cache.rights.d) && dangerous("Delete", report.path, "It leaves this cache on all machines. A new push restores it.", remove, neededBy)),
-      isCached && lifetime(cache.name, report),
-      isCached && about.admin && pins(cache.name, report, () => region.reload()),
-      card("Closure, largest first",
-        table(report.closure.map(({ path, nar_size }) => ({ Path: pathLink(cache.name, path), Size: bytes(nar_size) })), ""),
-        report.closure_paths > report.closure.length && note(`And ${count(report.closure_paths - report.closure.length, "smaller path")}.`),
-        report.closure_missing > 0 && note(`It also needs ${count(report.closure_missing, "path")} from other caches.`)),
+        isCached && Boolean(rights.d) && deletion(cache, report.path)),
+      isCached && lifetime(cache, report),
+      about.admin && report.pins.length > 0 && pinTable(cache, report.pins, reload),
     ];
   });
-  return [title(name), region];
+  return [title(name), region, pinning, below];
 }
 
-/** @param {About} about @param {string[]} parts */
-export function paths(about, [name, path]) {
-  const caches = about.caches.filter((cache) => cache.rights.r);
-  const cache = caches.find((cache) => !name || cache.name === name);
-  if (!cache) return [title("Paths"), note("This needs a token that may pull from the cache.")];
-  return path ? details(about, cache, path) : search(caches.map(({ name }) => name), name);
-}
+/** @param {string[]} parts */
+export const paths = ([cache, path]) => (path ? details(cache, path) : search(cache));

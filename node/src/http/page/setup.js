@@ -1,8 +1,8 @@
 // How to make Nix use a cache: by the service, or by hand, with the address at which this visitor reached the node.
 
-import { call } from "./api.js";
-import { button, card, h, live, note, prose, snippet, title } from "./dom.js";
-import { asAdmin } from "./words.js";
+import { about, call } from "./api.js";
+import { button, card, field, h, live, note, prose, select, snippet, title, update } from "./dom.js";
+import { adminCommand, command } from "./words.js";
 
 /** The name of a key may hold any visible character. @param {string} text */
 const nixString = (text) => `"${text.replace(/["\\$]/g, "\\$&")}"`;
@@ -27,11 +27,12 @@ function platforms(url, keys) {
   };
 }
 
-/** @param {About} about @param {CacheView} cache */
-function byHand(about, cache) {
+/** @param {CacheView} cache */
+function byHand(cache) {
   const url = new URL(cache.name, (isHere() && about.public_url) || location.href);
   const panel = h("div");
   const needsToken = !cache.public || cache.needs_token;
+  const guess = navigator.userAgent.includes("Macintosh") ? "macOS" : isHere() && about.shell?.is_nixos ? "NixOS" : "Linux";
   /** @type {HTMLButtonElement[]} */
   const choices = [];
   for (const [name, content] of Object.entries(platforms(url.href, [cache.public_key, ...cache.old_public_keys]))) {
@@ -40,7 +41,7 @@ function byHand(about, cache) {
       panel.replaceChildren(h("div", {}, ...content));
     };
     choices.push(button(name, choose, { "aria-pressed": "false" }));
-    if (name === (navigator.userAgent.includes("Macintosh") ? "macOS" : "Linux")) choose();
+    if (name.startsWith(guess)) choose();
   }
   return h("div", {},
     prose("This is for machines without attic-node. Nix trusts these keys until you remove them, even after they were retired."),
@@ -53,33 +54,41 @@ function byHand(about, cache) {
 /** Whether the visitor is on the node's machine. */
 const isHere = () => /^(localhost|127(\.\d+){3}|\[::1\])$/.test(location.hostname);
 
-/** Whether the visitor knows only an address that other machines cannot reach. @param {About} about */
-const isLoopbackOnly = (about) => isHere() && !about.public_url;
+/** The node's address for this visitor, with the path below which a proxy serves it. */
+const endpoint = () => new URL(".", location.href).href.slice(0, -1);
 
-/** @param {About} about @param {Advice} advice @param {CacheView} cache */
-function fetching(about, advice, cache) {
-  const unreachable = isLoopbackOnly(about) && prose(advice.loopback_address);
-  if (!about.service) return h("div", {}, byHand(about, cache), unreachable);
+/** @param {Advice} advice @param {CacheView} cache */
+function fetching(advice, cache) {
+  const unreachable = isHere() && !about.public_url && prose(advice.loopback_address);
+  if (!about.service) return h("div", {}, byHand(cache), unreachable);
+  const inModule = cache.public ? advice.module_for_public_cache : advice.module_for_private_cache;
   return h("div", {},
     prose("On this node's machine, and on members that have this cache, the service keeps Nix's keys up to date. " +
       "`attic-node doctor` shows whether Nix uses the cache there. If it does not:"),
-    snippet(`sudo attic-node use ${cache.name} --system`),
-    prose(`With the module for NixOS or nix-darwin, ${cache.public ? advice.module_for_public_cache : advice.module_for_private_cache}.`),
-    h("details", isHere() ? {} : { open: "" }, h("summary", {}, "Other machines"), unreachable || byHand(about, cache)));
+    !(isHere() && about.shell?.is_nixos) && snippet(`sudo attic-node use ${cache.name} --system`),
+    prose(`With the module for NixOS or nix-darwin, ${inModule}.`),
+    h("details", isHere() ? {} : { open: "" }, h("summary", {}, "Other machines"), unreachable || byHand(cache)));
 }
 
-/** @param {About} about @param {CacheView} cache */
-function pushing(about, cache) {
-  if (isHere()) {
-    return [
-      prose("`attic-node status` tells whether this machine's builds are safely copied to others. To push a result by hand:"),
-      snippet(`${asAdmin(about)} push ${cache.name} ./result`),
-    ];
-  }
-  return [
-    prose("Ask the person who runs this node for a token. Then:"),
-    snippet(`ATTIC_NODE_TOKEN=TOKEN attic-node --endpoint '${location.origin}' push ${cache.name} ./result`),
-  ];
+/** @param {CacheView[]} caches */
+function pushing(caches) {
+  const writable = caches.filter(({ rights }) => rights.w);
+  const names = (writable.length > 0 ? writable : caches).map(({ name }) => name);
+  const cache = select(names);
+  if (names.includes("main")) cache.value = "main";
+  const isDirect = isHere() && about.shell && endpoint() === location.origin;
+  const panel = h("div");
+  const show = () => update(panel, snippet(isDirect
+    ? adminCommand(`push ${cache.value} ./result`)
+    : `ATTIC_NODE_TOKEN=TOKEN attic-node --endpoint '${endpoint().replaceAll("'", "%27")}' push ${cache.value} ./result`));
+  cache.onchange = show;
+  show();
+  return card("Push your builds",
+    prose(isDirect
+      ? `\`${command("status")}\` tells whether this machine's builds are safely copied to others. To push a result by hand:`
+      : "Ask the person who runs this node for a token. Then:"),
+    names.length > 1 && field("Cache", cache),
+    panel);
 }
 
 /** @param {Advice} advice */
@@ -89,30 +98,22 @@ const office = (advice) => card("Set up an office",
   prose(`${advice.what_leaves} ${advice.trust}`),
   snippet(advice.office_commands));
 
-/**
- * A tenant's cache is offered only to her, and on its own page.
- * @param {About} about
- * @param {CacheView} cache
- */
-const isForeign = (about, cache) => cache.tenant && (about.admin || !cache.rights.r);
+/** A tenant's cache is offered only to her, and on its own page. @param {CacheView} cache */
+const isForeign = (cache) => cache.tenant && (about.admin || !cache.rights.r);
 
-/** @param {About} about */
-export function setup(about) {
+export function setup() {
   const named = decodeURIComponent(location.pathname.split("/").at(-1) ?? "");
-  const caches = about.caches.filter((cache) => named ? cache.name === named : !isForeign(about, cache));
-  if (caches.length === 0) {
-    return [title(named ? `No public cache is called “${named}”` : "This node has no public cache"), note("Sign in to see private caches.")];
-  }
-  return [
-    title("Use this Nix cache"),
-    note("Nix downloads from here what your colleagues have built already."),
-    live(0, async () => {
-      const advice = await call("GET advice", [], undefined, null);
-      return [
-        ...caches.map((cache) => card(`Fetch from “${cache.name}”`, fetching(about, advice, cache))),
-        card("Push your builds", ...pushing(about, caches[0])),
-        !about.service && !about.in_cluster && office(advice),
-      ];
-    }),
-  ];
+  return [title("Use this Nix cache"), live(0, async () => {
+    const advice = await call("GET advice", [], undefined, null);
+    const caches = about.caches.filter((cache) => named ? cache.name === named : !isForeign(cache));
+    if (caches.length === 0) {
+      return [h("p", {}, named ? `No public cache is called “${named}”.` : "This node has no public cache."), note("Sign in to see private caches.")];
+    }
+    return [
+      note("Nix downloads from here what your colleagues have built already."),
+      ...caches.map((cache) => card(`Fetch from “${cache.name}”`, fetching(advice, cache))),
+      pushing(caches),
+      !about.service && !about.in_cluster && office(advice),
+    ];
+  })];
 }

@@ -1,7 +1,7 @@
 // The tokens that this node has issued: listing, issuing and revoking.
 
-import { call } from "./api.js";
-import { announce, card, dangerous, field, form, h, live, prose, select, snippet, table, title, update } from "./dom.js";
+import { about, call } from "./api.js";
+import { card, conclude, dangerous, field, form, h, live, liveSelect, note, prose, select, snippet, table, title, update } from "./dom.js";
 import { date } from "./words.js";
 
 /** @type {Record<string, string>} */
@@ -11,10 +11,10 @@ const CHOICES = [{ r: 1 }, { r: 1, w: 1 }, { r: 1, w: 1, d: 1 }];
 /** @param {Rights} rights */
 const inWords = (rights) => Object.keys(rights).map((right) => RIGHTS[right]).join(", ");
 
-/** @param {About} about @param {() => Promise<void>} reload */
-function issuing(about, reload) {
+/** @param {() => Promise<void>} reload */
+function issuing(reload) {
   const subject = h("input", { required: "" });
-  const [cache, rights] = [select(about.caches.map(({ name }) => name)), select(CHOICES.map(inWords))];
+  const [cache, rights] = [liveSelect(() => about.caches.map(({ name }) => name)), select(CHOICES.map(inWords))];
   const days = h("input", { type: "number", min: "1", max: "36500", value: "90", required: "" });
   const result = h("div", { role: "status" });
   const issue = async () => {
@@ -30,21 +30,20 @@ function issuing(about, reload) {
   return card("Issue a token", form(fields, "Issue", issue), result);
 }
 
-/** @param {About} about */
-export function tokens(about) {
+export function tokens() {
   /** @param {Token} token */
   const revoke = async ({ id }) => {
-    await call("POST tokens/revoke", [], { id });
+    conclude("Revoked", await call("POST tokens/revoke", [], { id }));
     await list.reload();
-    announce("Revoked.");
   };
   /** @param {Token} token */
   const row = (token) => ({
     For: h("span", {}, token.subject, " ", h("code", { class: "soft" }, token.id.slice(0, 7))),
     Rights: Object.entries(token.caches).map(([cache, rights]) => `${cache}: ${inWords(rights)}`).join("; "),
     "Valid until": token.revoked_at ? "revoked" : date(token.expires_at),
-    Action: !token.revoked_at && dangerous("Revoke", `the token of ${token.subject}`, "It stops working on all machines.", () => revoke(token)),
+    Action: !token.revoked_at && dangerous("Revoke", `the token of ${token.subject} (${token.id.slice(0, 7)})`,
+      () => [note("It stops working for good, here and on each member that learns of this.")], () => revoke(token)),
   });
-  const list = live(0, async () => [table((await call("GET tokens")).map(row), "This node has issued no token.")]);
-  return [title("Tokens"), issuing(about, list.reload), card("Issued by this node", list)];
+  const list = live(5, async () => [table((await call("GET tokens")).map(row), "This node has issued no token.")]);
+  return [title("Tokens"), issuing(list.reload), card("Issued by this node", list)];
 }

@@ -14,12 +14,16 @@ type OwnBuilds = {
   not_on_server_paths?: number;
   servers?: Record<string, string>;
 };
+type Caveats = { caveats?: { kind: "warning" | "item" | "hint"; text: string }[] };
+type Outcome = Caveats | null;
 type SizedPath = { path: string; nar_size: number; from_nix_store?: boolean };
 
 interface CacheView {
   name: string;
   public: boolean;
   needs_token?: boolean;
+  shared: boolean;
+  founded_as?: string;
   tenant: boolean;
   store_dir: string;
   public_key: string;
@@ -46,6 +50,7 @@ interface About {
   in_cluster?: boolean;
   machine?: string;
   cluster?: string;
+  shell?: { options: string; token_file: string; is_nixos: boolean };
   caches: CacheView[];
   problems: Problem[];
 }
@@ -80,6 +85,7 @@ interface PathReport extends SizedPath {
   durable: boolean;
   has_bucket: boolean;
   holders: string[];
+  holders_off: string[];
   reference_count: number;
   referrers: string[];
   pins: string[];
@@ -118,10 +124,8 @@ interface Peer {
   verdict?: { problems: Problem[]; savings: Savings; own_builds?: OwnBuilds };
 }
 
-interface RightsReply {
+interface RightsReply extends Caveats {
   pending: boolean;
-  unknown_caches: string[];
-  keys_to_rotate: string[];
 }
 
 interface Token {
@@ -133,7 +137,7 @@ interface Token {
 }
 
 interface Answers {
-  "GET about": About;
+  "GET about?shell=true": About;
   "GET advice": Advice;
   "GET status?recent=true": Status;
   "GET traffic": { start: number; sent: Record<Source, number> }[];
@@ -143,18 +147,18 @@ interface Answers {
   "GET peers?all=true": Peer[];
   "GET peers?all=true&verdicts=true": Peer[];
   "PUT peers/*/admin": RightsReply;
-  "DELETE peers/*/admin": RightsReply;
   "PATCH peers/*/rights": RightsReply;
-  "POST peers/*/revoke": { caches?: string[]; keys_to_rotate?: string[]; open_tickets?: string[]; was_admin?: boolean };
+  "POST peers/*/revoke": Outcome;
   "POST cluster/invites": { ticket: string };
   "POST advice/install": string;
   "GET cluster/tickets": { id: string; uses_left?: number; role: string; read: string[]; write: string[]; expires: number; withdrawn: boolean }[];
   "GET tokens": Token[];
   "POST tokens": { token: string };
-  "POST tokens/revoke": null;
+  "POST tokens/revoke": Outcome;
   "GET caches/*/search?q=*&after=*": { paths: SizedPath[]; next: string | null };
   "GET caches/*/paths/*": PathReport;
-  "PUT caches/*/pins/*": unknown;
-  "DELETE caches/*/pins/*": null;
-  "POST caches/*/remove": { pinned: { pin: string }[]; needed_by?: string[] };
+  "GET caches/*/pins": { name: string; path: string; keep: number; published: boolean }[];
+  "PUT caches/*/pins/*": Outcome;
+  "DELETE caches/*/pins/*": Outcome;
+  "POST caches/*/remove": Caveats & { absent: string[]; pinned: object[]; needed_by?: string[] };
 }

@@ -1,4 +1,6 @@
-// Numbers, times and errors as people read them.
+// Numbers, times, errors and commands as people read them.
+
+import { about } from "./api.js";
 
 /** @param {number} number @param {string} noun */
 export const count = (number, noun) => `${number.toLocaleString("en")} ${noun}${number === 1 ? "" : "s"}`;
@@ -26,11 +28,14 @@ export const date = (unixSeconds) =>
 /** @param {unknown} error */
 export function sentence(error) {
   const text = error instanceof Error ? error.message : String(error);
-  return `${text.charAt(0).toUpperCase()}${text.slice(1)}.`;
+  return `${text.charAt(0).toUpperCase()}${text.slice(1)}${text.endsWith(":") ? "" : "."}`;
 }
 
-/** How a command begins that needs the admin token. @param {About} about */
-export const asAdmin = (about) => (about.service ? "sudo attic-node" : "attic-node");
+/** A command for this node, as it is typed on the node's machine. @param {string} words */
+export const command = (words) => `attic-node ${words}${about.shell?.options ?? ""}`;
+
+/** Likewise, if it needs the admin token. @param {string} words */
+export const adminCommand = (words) => `${about.service ? "sudo " : ""}${command(words)}`;
 
 /** @param {Pusher | null} pusher */
 export function pusherName(pusher) {

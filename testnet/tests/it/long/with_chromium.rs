@@ -21,6 +21,8 @@ use crate::cluster::claims::await_claim;
 use crate::inspect::library_and_app;
 use crate::sharing::LONG_DEADLINE;
 
+mod changes;
+
 pub(crate) fn picture(browser: &ChromiumTab, name: &str) {
     browser.save_screenshots(&Path::new(env!("CARGO_TARGET_TMPDIR")).join("page"), name);
 }
@@ -41,7 +43,8 @@ fn the_page_of_a_service_does_not_advise_its_machine_to_pin_keys() {
     let (node, _dir, _network) = start_service();
     let browser = ChromiumTab::start(node.netns());
     browser.open(&format!("http://localhost:{}", node.address().port()));
-    browser.wait_for_text("sudo cat /var/lib/attic-node/admin-token");
+    let token_file = node.data_dir().join("admin-token");
+    browser.wait_for_text(&format!("sudo cat {}", token_file.display()));
     picture(&browser, "first-visit");
     browser.press("Use this cache");
     let text = browser.wait_for_text("sudo attic-node use main --system");
@@ -143,9 +146,9 @@ fn a_visitor_sets_nix_up_and_an_admin_runs_the_cluster() {
         "release"
     );
     picture(&browser, "path");
-    press(["Delete", "Yes"]);
+    browser.press("Delete");
     browser.wait_for_text("unpin it first");
-    browser.press("Unpin");
+    press(["Unpin", "Yes"]);
     browser.wait_for_text("A pin protects");
     press(["Delete", "Yes"]);
     browser.wait_for_text("No path matches");
@@ -168,11 +171,8 @@ fn a_visitor_sets_nix_up_and_an_admin_runs_the_cluster() {
     nodes.wait_writable(1, "main");
     picture(&browser, "machines");
     press(["Revoke", "Yes"]);
-    assert!(
-        browser
-            .wait_for_text("This is the only machine")
-            .contains("key rotate main")
-    );
+    browser.wait_for_text("This is the only machine");
+    browser.wait_for_text("key rotate main --data-dir");
 
     let markup = "<img src=x onerror=alert(1)>";
     browser.press("Tokens");
