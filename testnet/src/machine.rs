@@ -59,6 +59,11 @@ impl DebianContainer {
         machine
     }
 
+    /// Its network, in which a program of the host reaches its loopback ports.
+    pub fn netns(&self) -> &NetnsHandle {
+        &self.netns
+    }
+
     /// Shuts down in order, and boots again.
     pub fn reboot(&mut self) {
         self.root("systemctl poweroff");

@@ -36,6 +36,7 @@ mod sudo;
 mod team;
 mod token;
 mod tutorial;
+mod with_chromium;
 mod workweek;
 
 /// A network without internet, whose machines find the program and its package in `/mnt`.
