@@ -1,6 +1,5 @@
 //! `revoke`: permanently removes a member from the cluster, and tells the user what else must be done.
 
-use attic_node_core::api::cluster::{LostPath, LostPaths};
 use serde_json::json;
 
 use crate::args::cluster::RevokeArgs;
@@ -8,8 +7,9 @@ use crate::context::Context;
 use crate::exit::Result;
 use crate::format::count;
 use crate::input::members::{find_member, name_of, peers_in_cluster, short_id};
-use crate::show::cluster::{advise_rotation, name_or_id, warn_of_missing_keeper};
-use crate::ui::{Ui, inline};
+use crate::show::caveats::show_caveats;
+use crate::show::cluster::name_or_id;
+use crate::ui::inline;
 
 pub(super) async fn run(context: &Context, args: &RevokeArgs) -> Result<()> {
     let ui = &context.ui;
@@ -27,10 +27,10 @@ pub(super) async fn run(context: &Context, args: &RevokeArgs) -> Result<()> {
         ui.confirm(args.confirm, question)?;
     }
     let reply = client.revoke(&node).await?;
-    if reply.unheard {
-        ui.warn("no other member was reached: they go on talking to it until one of them meets this node");
-    }
+    let caches = client.caches().await.unwrap_or_default();
+    let caveats = reply.caveats(node, &caches);
     if args.json.json {
+        show_caveats(ui, &caveats);
         let withdrawn = reply.tickets_withdrawn;
         return ui.json(&json!({
             "node": node.to_string(), "tickets_withdrawn": withdrawn, "caches": reply.caches,
@@ -47,76 +47,16 @@ pub(super) async fn run(context: &Context, args: &RevokeArgs) -> Result<()> {
             "✅ Revoked {member}; no node of the cluster talks to it any more"
         ));
     }
-    if reply.lacks_keeper {
-        warn_of_missing_keeper(ui);
-    }
-    warn_of_lost(ui, &reply.without_copy);
     if reply.tickets_withdrawn > 0 {
         ui.note(format_args!(
             "{} that admitted this node and could admit others: withdrawn",
             count(reply.tickets_withdrawn, "ticket")
         ));
     }
-    // A certificate that an administrator has issued or renewed does not show the ticket with which the node joined.
-    for id in &reply.open_tickets {
-        ui.warn(format_args!(
-            "if its user knows the open ticket {id}, it can join again under a new id"
-        ));
-        ui.hint(format_args!(
-            "only then withdraw that ticket, which also stops the CI jobs that use it: {}",
-            ui.command(format_args!("ticket revoke {id}"))
-        ));
-    }
-    for cache in &reply.caches {
-        ui.warn(format_args!(
-            "it made the cache \"{cache}\", and can still sign for it; no other member can rotate that key"
-        ));
-    }
-    if let Some(cache) = reply.caches.first() {
-        let known = client.caches().await.unwrap_or_default();
-        let is_public = known.iter().any(|view| view.public && view.name == *cache);
-        let option = if is_public { " --public" } else { "" };
-        ui.hint(format_args!(
-            "replace each of these caches by one of the same name, and push again: {}, then {}",
-            ui.command(format_args!("cache destroy {cache}")),
-            ui.command(format_args!("cache create {cache}{option}"))
-        ));
-    }
-    if reply.was_admin {
-        ui.warn("it was an administrator, and may still have the cluster key");
-        ui.hint(format_args!(
-            "if somebody else may read its disk, move to a new cluster: {}",
-            ui.command("cluster refound")
-        ));
-    }
-    advise_rotation(ui, node, &reply.keys_to_rotate);
+    show_caveats(ui, &caveats);
     if reply.keys_to_rotate.is_empty() && peers.iter().any(|peer| peer.node == node && peer.no_key)
     {
         ui.hint(format_args!("it never had a signing key, and its builds stay; only if you distrust them, as after a theft, remove them with `attic-node quarantine CACHE --by-member {node}`"));
     }
     Ok(())
-}
-
-fn warn_of_lost(ui: &Ui, lost: &LostPaths) {
-    if lost.unchecked > 0 {
-        ui.note(format_args!(
-            "Still checking whether a copy is left of {}; {} will tell",
-            count(lost.unchecked, "path"),
-            ui.command("status")
-        ));
-    }
-    let Some(first) = lost.paths.first() else {
-        return;
-    };
-    ui.warn(format_args!(
-        "no copy is left of {}:",
-        count(lost.count, "path")
-    ));
-    for LostPath { cache, path } in &lost.paths {
-        ui.note(format_args!("  {path} in \"{cache}\""));
-    }
-    ui.hint(format_args!(
-        "push each again from a machine that has or builds it, or remove it: {}",
-        ui.command(format_args!("rm {} PATH...", first.cache))
-    ));
 }

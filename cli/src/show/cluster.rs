@@ -1,7 +1,6 @@
 //! Prints the messages about the cluster and its members that several commands share.
 
 use std::collections::BTreeSet;
-use std::fmt::Display;
 use std::net::IpAddr;
 
 use attic_node_core::api::token::CachePattern;
@@ -140,23 +139,4 @@ pub(crate) fn warn_of_unshared(ui: &Ui, read: &[String], write: &[String], cache
             ui.hint(format_args!("share it with: {command}"));
         }
     }
-}
-
-/// Advises new signing keys for the caches that a node may no longer write. The old keys must be retired too, or the
-/// node could go on signing with them.
-pub(crate) fn advise_rotation(ui: &Ui, node: impl Display, caches: &[impl Display]) {
-    for cache in caches {
-        ui.hint(format_args!(
-            "it may know the signing key of \"{cache}\": run `attic-node key rotate {cache}`, and \
-             `attic-node key retire {cache} KEY` for each old key; its builds stay"
-        ));
-        ui.hint(format_args!(
-            "only if you distrust its builds, as after a theft, remove them first: `attic-node quarantine {cache} --by-member {node}`"
-        ));
-    }
-}
-
-pub(crate) fn warn_of_missing_keeper(ui: &Ui) {
-    ui.warn("the cluster has paths in a bucket, but no keeper with that bucket is there, so nothing is read from it or written to it");
-    ui.hint("unless that keeper comes back, add its `[s3]` section to this node's configuration, and restart the node");
 }
