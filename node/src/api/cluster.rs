@@ -268,7 +268,7 @@ pub struct ClusterView {
     /// Whether this node is an administrator.
     pub issuer: bool,
     pub keeper: bool,
-    /// Known members, including this node and excluding members that left.
+    /// Known members, including this node. Members that left and CI jobs do not count.
     pub members: u64,
     /// Members connected now, this one not included.
     pub connected: u64,
@@ -321,7 +321,7 @@ pub struct ReplicatedLogSize {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterStatus {
     pub name: String,
-    /// Known members, including this node and excluding members that left.
+    /// Known members, including this node. Members that left and CI jobs do not count.
     pub members: u64,
     /// Members connected now, this one not included.
     pub connected: u64,
