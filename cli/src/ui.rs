@@ -86,12 +86,17 @@ impl Ui {
 
     /// Shows a spinner with the elapsed time until the guard is dropped. Without a terminal, prints a line every 30 s.
     pub(crate) fn wait(&self, step: &'static str) -> Spinner {
-        Spinner::new(self, step, LINE_INTERVAL)
+        self.spinner(step, LINE_INTERVAL)
     }
 
     /// Like [`Ui::wait`], with the first line after a few seconds.
     pub(crate) fn wait_with_notice(&self, step: &'static str) -> Spinner {
-        Spinner::new(self, step, NOTICE_AFTER)
+        self.spinner(step, NOTICE_AFTER)
+    }
+
+    fn spinner(&self, step: &str, silence: Duration) -> Spinner {
+        let ui = self.clone();
+        Spinner::new(&self.bars, step, silence, move |line| ui.note(line))
     }
 
     pub(crate) fn shell(&self) -> &ShellContext {

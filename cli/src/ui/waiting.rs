@@ -5,11 +5,10 @@ use std::thread;
 use std::time::Duration;
 
 use attic_node_core::api::inspect::OperationProgress;
-use indicatif::{ProgressBar, ProgressStyle};
+use indicatif::{MultiProgress, ProgressBar, ProgressStyle};
 use tokio::time::sleep;
 
 use crate::format::elapsed;
-use crate::ui::Ui;
 
 /// A spinner or bar, which disappears when it is dropped. Without a terminal, it prints lines instead.
 #[derive(Debug)]
@@ -20,13 +19,17 @@ pub(crate) struct Spinner {
 }
 
 impl Spinner {
-    /// Without a terminal, the first line comes after `silence`.
-    pub(super) fn new(ui: &Ui, step: &str, silence: Duration) -> Self {
-        let bar = ui.bars.add(ProgressBar::new_spinner());
+    /// Without a terminal, the lines go to `print`, and the first comes after `silence`.
+    pub(super) fn new(
+        bars: &MultiProgress,
+        step: &str,
+        silence: Duration,
+        print: impl Fn(String) + Send + 'static,
+    ) -> Self {
+        let bar = bars.add(ProgressBar::new_spinner());
         let lines = bar.is_hidden().then(|| {
-            let ui = ui.clone();
             let bar = bar.clone();
-            repeat(silence, LINE_INTERVAL, move || ui.note(plain_line(&bar)))
+            repeat(silence, LINE_INTERVAL, move || print(plain_line(&bar)))
         });
         let waiting = Self { bar, _lines: lines };
         waiting.show(step, 0, 0);
