@@ -18,6 +18,7 @@ use attic_store::bucket::pack::{BucketLocation, BuiltPack, PackContents, is_mani
 use attic_store::bucket::{Bucket, BucketError, BucketIndex, ListedObject, for_each_object};
 use attic_store::{ChunkId, LocatorError, PackId};
 use bytes::Bytes;
+use futures::future::select_all;
 use futures::stream::{self, BoxStream, StreamExt};
 use parking_lot::{Mutex, MutexGuard};
 use thiserror::Error;
@@ -345,22 +346,24 @@ impl SharedBucket {
         }
     }
 
-    /// Repeats a read if no bytes of any object arrive. TCP doubles its pause after each lost packet, so a new request
-    /// gets through sooner after an outage. A range that is merely slow is never repeated.
+    /// Adds a read of the same range if no bytes of any object arrive. TCP doubles its pause after each lost packet, so
+    /// a new request gets through sooner after an outage. The earlier ones go on, as the server may only be slow.
     async fn read_range(
         &self,
         key: &str,
         range: std::ops::Range<u64>,
     ) -> Result<Bytes, BucketError> {
+        let mut reads = select_all([self.remote.get_range(key, range.clone())]);
         if let Some(link) = self.link() {
-            for seconds in REPEAT_AFTER_SECONDS {
-                let read = self.remote.get_range(key, range.clone());
-                if let Ok(outcome) = link.wait(Duration::from_secs(seconds), read).await {
+            for silence in REPEAT_AFTER_SECONDS.map(Duration::from_secs) {
+                if let Ok((outcome, ..)) = link.wait(silence, &mut reads).await {
                     return outcome;
                 }
+                let another = self.remote.get_range(key, range.clone());
+                reads = select_all(reads.into_inner().into_iter().chain([another]));
             }
         }
-        self.remote.get_range(key, range).await
+        reads.await.0
     }
 
     /// Marks a pack as damaged so that keepers do not rely on it.
@@ -476,7 +479,7 @@ pub(crate) async fn read_journal_entry(
 }
 
 pub(crate) const REQUESTS_MAX: usize = 16;
-/// The silences after which a read is repeated. They grow, so that a server that is slow to begin gets its time.
+/// The silences after which a read is repeated.
 const REPEAT_AFTER_SECONDS: [u64; 3] = [3, 6, 12];
 /// The index is flushed after this many packs. After a crash, each unflushed pack costs one request.
 const UNSAVED_PACKS_MAX: u64 = 32;

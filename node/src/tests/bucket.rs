@@ -999,6 +999,8 @@ async fn a_download_outlasts_a_silence_of_the_bucket() {
     let early_end = timeout(NO_SOURCE_AFTER * 3 / 2, handle.until_verified()).await;
     assert!(early_end.is_err(), "{early_end:?}");
     assert_eq!(shared.reachability(), Reachability::Awaited);
+    let open_reads = Arc::strong_count(&bucket.range_reads) - 1;
+    assert!(open_reads > 1, "a repeated read has replaced the first");
     bucket.is_responding.send_replace(true);
     handle.until_verified().await.unwrap();
 }
@@ -1007,6 +1009,8 @@ async fn a_download_outlasts_a_silence_of_the_bucket() {
 struct StallingBucket {
     bucket: MemoryBucket,
     is_responding: watch::Sender<bool>,
+    /// Each read of a range holds a clone until it ends.
+    range_reads: Arc<()>,
 }
 
 impl StallingBucket {
@@ -1015,6 +1019,7 @@ impl StallingBucket {
         Self {
             bucket,
             is_responding,
+            range_reads: Arc::default(),
         }
     }
 
@@ -1034,7 +1039,10 @@ impl Bucket for StallingBucket {
     }
 
     fn get_range<'a>(&'a self, key: &'a str, range: Range<u64>) -> BucketFuture<'a, Bytes> {
-        self.delayed(self.bucket.get_range(key, range))
+        Box::pin(async move {
+            let _open = Arc::clone(&self.range_reads);
+            self.delayed(self.bucket.get_range(key, range)).await
+        })
     }
 
     fn get<'a>(&'a self, key: &'a str, len_max: u64) -> BucketFuture<'a, Bytes> {
