@@ -527,6 +527,18 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn a_wait_in_vain_counts_towards_an_outage_that_is_noticed_late() {
+        let links = LinkTable::default();
+        let link = links.link_to(NodeId::from_bytes([1; 32]));
+        link.record_connected();
+        run_for(&links, OUTAGE_MAX / 2).await;
+        link.record_lost();
+        run_for(&links, OUTAGE_MAX / 2).await;
+        link.record_undelivered(OUTAGE_MAX);
+        assert_eq!(link.reachability(), Reachability::GivenUp);
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn a_peer_that_was_merely_off_is_awaited_again_after_its_return() {
         let links = LinkTable::default();
         let link = links.link_to(NodeId::from_bytes([1; 32]));

@@ -166,10 +166,14 @@ impl PeerHealth {
         self.last_heard_at.max(self.interrupted_at)
     }
 
-    /// A peer that was not heard during the wait has an ordinary outage, which ends when it returns.
+    /// A peer that was not heard during the wait has an ordinary outage, which is at least that old, and ends when it
+    /// returns.
     pub(crate) fn record_undelivered(&mut self, now: Duration, waited: Duration) {
-        if self.last_heard_at > Some(now.saturating_sub(waited)) {
+        let began_at = now.saturating_sub(waited);
+        if self.last_heard_at > Some(began_at) {
             self.undelivered_at = Some(now);
+        } else if let ConnectionState::Lost { unanswered_since } = &mut self.connection {
+            *unanswered_since = began_at.min(*unanswered_since);
         }
     }
 
