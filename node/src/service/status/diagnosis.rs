@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use attic_p2p::ids::{CacheId, NodeId};
+use attic_p2p::link::Reachability;
 use attic_p2p::record::RemovalReason;
 use attic_store::{Signature, StorePathHash};
 use futures::future::join_all;
@@ -276,6 +277,9 @@ async fn find_at_source(
         .resolver
         .resolve_path(cache, hash, location)
         .await?;
+    if path.origin == Origin::S3 && path.nar.reachability() != Reachability::Reachable {
+        return Err(Miss::NotYet(MissReason::BucketUnreachable));
+    }
     let sides = services.resolver.sides(cache, &path, location).await;
     let config = &services.local.config;
     let public_keys = &config.nix_store.public_keys;
