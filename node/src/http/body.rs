@@ -14,6 +14,7 @@ use thiserror::Error;
 use crate::fetch::download::error::DownloadError;
 use crate::fetch::resolve::delivery::RemoteNarReader;
 use crate::http::connection::RequestGuard;
+use crate::http::hold::SourceRequest;
 use crate::http::state::HttpServer;
 use crate::http::stored_nar::StoredNarReader;
 use crate::metrics::Origin;
@@ -129,7 +130,7 @@ impl HttpBody for Body {
 /// Reads a range of a NAR from the store, or while it is fetched.
 pub(crate) enum NarBodyReader {
     Store(StoredNarReader),
-    Download(RemoteNarReader),
+    Download(RemoteNarReader, SourceRequest),
 }
 
 impl NarBodyReader {
@@ -140,9 +141,11 @@ impl NarBodyReader {
                 let block = reader.next_block(left).await?;
                 Ok(block.map(|block| (Origin::Local, block)))
             }
-            Self::Download(reader) => Ok(reader.next().await.inspect_err(|error| {
-                tracing::warn!(cause = chain(error), "NAR broke off");
-            })?),
+            Self::Download(reader, request) => {
+                let block = request.next_block(reader).await;
+                Ok(block
+                    .inspect_err(|error| tracing::warn!(cause = chain(error), "NAR broke off"))?)
+            }
         }
     }
 }

@@ -1,10 +1,12 @@
 //! Accompanies a request that waits for a source: reports whom it waits for, and ends it when its client has gone or
 //! the node stops.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use attic_store::{NarHash, StorePathHash};
+use bytes::Bytes;
 use hyper::Response;
 use hyper::http::request::Parts;
 use tokio::time::sleep;
@@ -13,36 +15,65 @@ use crate::api::ErrorKind;
 use crate::api::failure::Failure;
 use crate::caches::Cache;
 use crate::cluster::exchange::bucket::BUCKET;
+use crate::fetch::download::error::DownloadError;
 use crate::fetch::download::progress::ProgressClock;
+use crate::fetch::resolve::delivery::RemoteNarReader;
 use crate::fetch::resolve::hold::{HeldRequest, REPORT_AFTER, RETRY_EVERY};
 use crate::http::body::Body;
 use crate::http::connection::ConnectionActivity;
 use crate::http::state::HttpServer;
+use crate::metrics::Origin;
 
 /// A request for a narinfo or a NAR that this node may have to get from a source.
-pub(super) struct SourceRequest<'a> {
-    pub(super) server: &'a HttpServer,
-    pub(super) head: &'a Parts,
-    pub(super) cache: &'a Cache,
+pub(crate) struct SourceRequest {
+    pub(super) server: Arc<HttpServer>,
+    pub(super) cache: Arc<Cache>,
     pub(super) path: Option<StorePathHash>,
     pub(super) nar: Option<NarHash>,
-    pub(super) clock: &'a Arc<ProgressClock>,
+    pub(super) clock: Arc<ProgressClock>,
 }
 
-impl SourceRequest<'_> {
+impl SourceRequest {
     /// Waits for `search`. Returns `None` if the node stops first.
-    pub(super) async fn accompany<T>(&self, search: impl Future<Output = T>) -> Option<T> {
+    pub(super) async fn accompany<T>(
+        &self,
+        head: &Parts,
+        search: impl Future<Output = T>,
+    ) -> Option<T> {
+        let until_stop = async {
+            sleep(HELD_AFTER).await;
+            let connection = head.extensions.get::<Arc<ConnectionActivity>>();
+            let _held = connection.map(ConnectionActivity::begin_hold);
+            self.report_until_stop().await;
+        };
         tokio::select! {
             biased;
             outcome = search => Some(outcome),
-            () = self.report_until_stop() => None,
+            () = until_stop => None,
+        }
+    }
+
+    /// Waits for the next bytes of a response that has begun, and reports the request while they stall.
+    pub(super) async fn next_block(
+        &self,
+        reader: &mut RemoteNarReader,
+    ) -> Result<Option<(Origin, Bytes)>, DownloadError> {
+        let RemoteNarReader::Single(reader) = reader else {
+            // A race goes on with its other side.
+            return reader.next().await;
+        };
+        let download = reader.handle().download();
+        self.clock.record();
+        let progressed_at = || download.progress.last();
+        let mut next = pin!(self.clock.follow(progressed_at, reader.next()));
+        tokio::select! {
+            biased;
+            block = &mut next => block,
+            () = self.report_until_stop() => next.await,
         }
     }
 
     async fn report_until_stop(&self) {
-        sleep(HELD_AFTER).await;
-        let connection = self.head.extensions.get::<Arc<ConnectionActivity>>();
-        let _held = connection.map(ConnectionActivity::begin_hold);
         let mut report = None;
         while !self.server.services.resolver.downloads.is_closing() {
             if report.is_none() && self.clock.idle_time() >= REPORT_AFTER {
@@ -70,7 +101,7 @@ impl SourceRequest<'_> {
                 cluster.name_of(node)
             }
         });
-        let public_path = if self.server.may_name_paths(self.cache) {
+        let public_path = if self.server.may_name_paths(&self.cache) {
             path.map(|path| path.to_string())
         } else {
             None
@@ -78,7 +109,7 @@ impl SourceRequest<'_> {
         let request = Arc::new(HeldRequest {
             sources: names.collect(),
             public_path,
-            clock: Arc::clone(self.clock),
+            clock: Arc::clone(&self.clock),
         });
         if sources.held.add(&request) {
             tracing::info!(

@@ -275,22 +275,20 @@ impl NarRequest<'_> {
         let resolver = &self.server.services.resolver;
         // This machine's Nix store may be a source too, but not for the local Nix, which asks only to repair that copy.
         let location = client_location(self.head);
-        let clock = Arc::new(ProgressClock::started());
-        let search = NarSearch::new(resolver, &query, location, &clock, select);
         let request = SourceRequest {
-            server: self.server,
-            head: self.head,
-            cache: self.cache,
+            server: Arc::clone(self.server),
+            cache: Arc::clone(self.cache),
             path: self.path,
             nar: Some(nar),
-            clock: &clock,
+            clock: Arc::new(ProgressClock::started()),
         };
+        let search = NarSearch::new(resolver, &query, location, &request.clock, select);
         let search = if prefers_no_wait(self.head) {
             search.try_once().boxed()
         } else {
             search.hold(prefetch).boxed()
         };
-        let resolved = match request.accompany(search).await {
+        let resolved = match request.accompany(self.head, search).await {
             None => return Ok(node_stops()),
             // The stop itself cancels downloads.
             Some(Err(_) | Ok(ResolvedNar::Busy)) if resolver.downloads.is_closing() => {
@@ -300,8 +298,10 @@ impl NarRequest<'_> {
         };
         match resolved.map_err(Miss::reason)? {
             ResolvedNar::Remote((response, ..), None) => Ok(response),
-            ResolvedNar::Remote((response, len, fetch), Some(reader)) => Ok(response
-                .map(|_| Body::nar(self.server, NarBodyReader::Download(reader), len, fetch))),
+            ResolvedNar::Remote((response, len, fetch), Some(reader)) => {
+                let reader = NarBodyReader::Download(reader, request);
+                Ok(response.map(|_| Body::nar(self.server, reader, len, fetch)))
+            }
             ResolvedNar::Busy => {
                 Ok(Failure::new(ErrorKind::Busy, "too many downloads").into_text())
             }

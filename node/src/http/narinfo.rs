@@ -86,16 +86,17 @@ pub(crate) async fn get(
             }
         }
     };
-    let clock = Arc::new(ProgressClock::started());
     let request = SourceRequest {
-        server,
-        head,
-        cache: &cache,
+        server: Arc::clone(server),
+        cache: Arc::clone(&cache),
         path: Some(hash),
         nar: None,
-        clock: &clock,
+        clock: Arc::new(ProgressClock::started()),
     };
-    let Some(outcome) = request.accompany(timeout(NARINFO_HOLD_MAX, hold)).await else {
+    let Some(outcome) = request
+        .accompany(head, timeout(NARINFO_HOLD_MAX, hold))
+        .await
+    else {
         return node_stops();
     };
     if let Ok(Some(response)) = outcome {

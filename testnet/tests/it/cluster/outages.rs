@@ -1,5 +1,7 @@
 //! A short outage of a path's only holder makes Nix wait, and nothing else.
 
+use std::thread;
+
 use attic_node_core::api::diagnosis::{MissReason, PathDiagnosis};
 use testnet::cluster::{ONE_COPY, ProcessCluster};
 use testnet::http::{Connection, Request};
@@ -84,6 +86,25 @@ fn held_requests_are_explained_once_and_end_with_their_clients() {
     }
     until("the notice to go", || find_notice().is_none());
     assert_eq!(cluster[1].log().matches("Nix is waiting").count(), 1);
+}
+
+#[test]
+fn a_download_that_stalls_midway_is_explained() {
+    let mut cluster = ProcessCluster::joined_with_config(2, ONE_COPY);
+    let path = push_and_spread(&cluster, 0, &[1], "outage-midway", 20 << 20);
+    cluster.network().limit(1, Some(500_000));
+    let mut client = cluster[1].connect();
+    let len = client.begin_download(&cluster[1].nar_target(&path));
+    cluster[0].freeze();
+    thread::scope(|scope| {
+        scope.spawn(|| client.skip_body(len).unwrap());
+        until("the wait to be shown", || {
+            let mut problems = cluster[1].status().problems.into_iter();
+            problems.any(|problem| problem.title.starts_with("Nix is waiting"))
+        });
+        cluster.network().limit(1, None);
+        cluster[0].thaw();
+    });
 }
 
 #[test]
