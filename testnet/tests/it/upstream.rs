@@ -358,7 +358,7 @@ fn a_node_that_stops_does_not_wait_for_an_upstream_that_hangs() {
         });
         assert!(node.stop().success());
         let response = waiting.join().expect("no panic").expect("an answer");
-        assert_eq!(response.status, 404);
+        assert_eq!(response.status, 503);
         let read = reading.join().expect("no panic").expect("read the rest");
         assert!(some.len() + read > LEN, "{read} bytes");
     });

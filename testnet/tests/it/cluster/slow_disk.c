@@ -1,5 +1,5 @@
-/* Preloaded into a node. Syncs of files with PART in their path wait for as long as FOLDER/gate is
-   locked, and add that path to FOLDER/waiting. */
+/* Preloaded into a node. Syncs of files with one of PARTS in their path wait for as long as
+   FOLDER/gate is locked, and add that path to FOLDER/waiting. */
 #include <fcntl.h>
 #include <stdio.h>
 #include <string.h>
@@ -7,10 +7,20 @@
 #include <sys/syscall.h>
 #include <unistd.h>
 
+static int is_gated(const char *path) {
+    const char *parts[] = {PARTS};
+    for (size_t i = 0; i < sizeof parts / sizeof *parts; i++) {
+        if (strstr(path, parts[i])) {
+            return 1;
+        }
+    }
+    return 0;
+}
+
 static void pass_gate(int fd) {
     char link[32], path[4096] = {0};
     snprintf(link, sizeof link, "/proc/self/fd/%d", fd);
-    if (readlink(link, path, sizeof path - 1) < 0 || !strstr(path, PART)) {
+    if (readlink(link, path, sizeof path - 1) < 0 || !is_gated(path)) {
         return;
     }
     int gate = open(FOLDER "/gate", O_RDONLY | O_CLOEXEC);

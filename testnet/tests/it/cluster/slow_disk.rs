@@ -13,7 +13,7 @@ use testnet::sys::temp_dir;
 
 #[test]
 fn a_segment_that_waits_for_the_disk_reaches_no_peer_and_blocks_no_reader() {
-    let pair = SlowDiskFixture::new("cluster/log");
+    let pair = SlowDiskFixture::new(&["cluster/log"]);
     let SlowDiskFixture { quick, slow, .. } = &pair;
     let gate = pair.stall();
     let unannounced = push(slow, "unannounced");
@@ -34,7 +34,8 @@ fn a_segment_that_waits_for_the_disk_reaches_no_peer_and_blocks_no_reader() {
 
 #[test]
 fn readers_are_served_while_writers_wait_for_their_files() {
-    let pair = SlowDiskFixture::new("/");
+    // A stalled sync of background work could keep a writer from ever reaching its own file.
+    let pair = SlowDiskFixture::new(&["/outbox", "sharing.json", "other", "tokens"]);
     let gate = pair.stall();
     let writers: [(&[&str], _); 4] = [
         (&["push", "main", &pair.stored], "outbox"),
@@ -79,8 +80,8 @@ struct SlowDiskFixture {
 }
 
 impl SlowDiskFixture {
-    /// The syncs of files with `part` in their path can be stalled.
-    fn new(part: &str) -> SlowDiskFixture {
+    /// The syncs of files with one of `parts` in their path can be stalled.
+    fn new(parts: &[&str]) -> SlowDiskFixture {
         let dir = temp_dir();
         let source = dir.path().join("slow_disk.c");
         let library = dir.path().join("slow_disk.so");
@@ -88,7 +89,7 @@ impl SlowDiskFixture {
         fs::write(dir.path().join("gate"), "").unwrap();
         let mut cc = Command::new("cc");
         cc.arg(format!("-DFOLDER={:?}", dir.path()))
-            .arg(format!("-DPART={part:?}"));
+            .arg(format!("-DPARTS=\"{}\"", parts.join("\", \"")));
         run(cc
             .args(["-shared", "-fPIC", "-o"])
             .args([&library, &source]))

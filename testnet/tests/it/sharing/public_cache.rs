@@ -4,7 +4,7 @@ use std::fs;
 use std::path::PathBuf;
 use std::thread;
 
-use attic_node_core::api::diagnosis::{PathDiagnosis, ServedPath};
+use attic_node_core::api::diagnosis::{MissReason, PathDiagnosis, ServedPath};
 use tempfile::TempDir;
 use testnet::cluster::{IpFamily, SwitchedNetwork};
 use testnet::http::Request;
@@ -283,7 +283,10 @@ fn a_laptop_that_has_lost_its_network_waits_only_for_paths_that_a_colleague_prob
         world.network.remove_addresses(world.laptop_host, family);
     }
     let node = &world.laptop.node;
-    until("the colleague to be gone", || node.view().connected == 0);
+    until("the node to notice", || {
+        let route = format!("caches/main/diagnosis/{}", hash_part(&path));
+        node.api_get::<PathDiagnosis>(&route).miss == Some(MissReason::HoldersUnreachable)
+    });
     let mut client = node.connect();
     client.begin(&Request::narinfo("main", &path)).unwrap();
     assert_eq!(node.get(&format!("/main/{:032}.narinfo", 0)).status, 404);
