@@ -356,7 +356,7 @@ impl LocalNixStore {
                 "there is no cache {name} to sign builds: name one in nix-store.local-builds-cache"
             )),
             Some(cache) if cache.secret.is_none() => Err(format!(
-                "this node may not write {name}, whose key signs builds: an administrator allows that with `sudo attic-node member set NODE --write {name}`"
+                "this node may not write {name}, whose key signs builds"
             )),
             Some(_) => Ok(()),
         }

@@ -204,9 +204,16 @@ impl Services {
         let (sources, filter_bytes) = sizes.unwrap_or_default();
         let traffic = self.local.traffic.total(&self.local.metrics);
         let mut offer = self.local.nix_store.status(&self.local.caches);
-        let is_keyless = cluster.is_some_and(|cluster| cluster.is_keyless(cluster.context.me));
-        if is_keyless && offer.cannot_sign.is_some() {
-            offer.cannot_sign = Some(KEYLESS_BUILDS.to_owned());
+        if let Some(cluster) = cluster
+            && let Some(why) = &mut offer.cannot_sign
+        {
+            let name = &self.local.config.nix_store.local_builds_cache;
+            if cluster.is_keyless(cluster.context.me) {
+                KEYLESS_BUILDS.clone_into(why);
+            } else if let Some(cache) = self.local.caches.find(name.as_str()) {
+                let command = cluster.view.command_to_allow_writing(&cache);
+                *why = format!("{why}: an administrator allows that with {command}");
+            }
         }
         SharingStatus {
             offer,

@@ -1,5 +1,6 @@
 //! `cache create | list | info | configure | destroy`: manages a node's caches through its API.
 
+use attic_node_core::api::advice::add_right;
 use attic_node_core::api::token::CachePattern;
 use attic_node_core::api::{
     CacheCreateRequest, CachePatch, CacheView, PeerState, RetentionPeriod, Role, is_first_cache,
@@ -188,17 +189,7 @@ async fn warn_of_excluded_servers(ui: &Ui, client: &Client, view: &CacheView) {
         ui.warn(format_args!(
             "{server} may not read \"{name}\", and so keeps no copies of it"
         ));
-        // The options replace the member's list, so they repeat what it has.
-        let kept: Vec<String> = peer
-            .read
-            .iter()
-            .map(|pattern| format!("--read='{pattern}' "))
-            .collect();
-        let command = ui.command(format_args!(
-            "member set {} {}--read={name}",
-            peer.node,
-            kept.concat()
-        ));
+        let command = ui.command(add_right(peer.node, "--read", &peer.read, name.as_str()));
         ui.hint(format_args!(
             "to let it, run on an administrator: {command}"
         ));

@@ -3,6 +3,7 @@
 
 use std::path::Path;
 
+use attic_node_core::api::advice::allow_writing;
 use attic_node_core::api::inspect::Problem;
 use attic_node_core::api::inspect::Severity::{Error, Notice};
 use attic_node_core::api::sharing::ShareState;
@@ -62,14 +63,16 @@ pub(crate) async fn check_builds_published(viewer: &Client) -> Option<Problem> {
         || NixSettings::of_system().is_ok_and(|settings| pushed_cache(&settings).is_some());
     let title = "Members do not wait for this machine, as they do not get its builds";
     let hint = match offer.cannot_sign {
-        Some(_) => {
-            "That is as it should be for a member that only reads. Otherwise an administrator runs `sudo attic-node member set NODE --write CACHE`."
-        }
+        Some(_) => format!(
+            "That is as it should be for a member that only reads. Otherwise an administrator runs {}.",
+            allow_writing("CACHE")
+        ),
         None if service::is_from_module() => {
-            "Run `sudo attic-node share on --builds`, or set `services.attic-node.push`."
+            "Run `sudo attic-node share on --builds`, or set `services.attic-node.push`.".to_owned()
         }
         None => {
             "Run `sudo attic-node share on --builds`, or `sudo attic-node install --push CACHE`."
+                .to_owned()
         }
     };
     (!shares && !pushes()).then(|| Notice.of(title, "", hint))

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use attic_node_core::api::admins::TicketRedeemReply;
+use attic_node_core::api::advice::allow_writing;
 use attic_node_core::api::cluster::JOIN_INCOMPLETE;
 use attic_node_core::api::{
     ClusterView, ErrorKind, JoinReply, JoinRequest, PeerState, PeerView, RenamedCache,
@@ -185,7 +186,10 @@ fn show_redeemed(ui: &Ui, name: &str, redeemed: &TicketRedeemReply) {
             ui.warn(format_args!(
                 "it keeps its rights, which differ from this ticket's: {why}"
             ));
-            ui.hint("an administrator changes them with `sudo attic-node member set NODE --write CACHE`");
+            ui.hint(format_args!(
+                "an administrator changes them with {}",
+                allow_writing("CACHE")
+            ));
         }
     }
 }

@@ -3,7 +3,8 @@
 
 use serde::Serialize;
 
-use crate::api::InviteRequest;
+use crate::api::command_hints::quote;
+use crate::api::{InviteRequest, NodeId};
 
 /// The texts of this module, for the web page.
 #[derive(Serialize)]
@@ -61,6 +62,25 @@ pub fn add_to_module(cache: &str, is_public: bool) -> String {
         "privateCaches"
     };
     format!("add {cache} to `services.attic-node.{option}`, and rebuild")
+}
+
+/// The arguments that add `cache` to a member's `--read` or `--write`. The option replaces the list, so they repeat the
+/// `present` patterns.
+pub fn add_right(node: NodeId, option: &str, present: &[impl ToString], cache: &str) -> String {
+    let mut arguments = format!("member set {node}");
+    for pattern in present.iter().map(ToString::to_string) {
+        if pattern != cache {
+            arguments += &format!(" {option}={}", quote(&pattern));
+        }
+    }
+    format!("{arguments} {option}={cache}")
+}
+
+/// The command that lets a member write `cache`, for a caller that does not know the member's rights.
+pub fn allow_writing(cache: &str) -> String {
+    format!(
+        "`sudo attic-node member set NODE --write {cache}`, with one more --write for each cache that NODE writes already"
+    )
 }
 
 /// The short version of the README's table.

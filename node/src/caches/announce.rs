@@ -28,6 +28,9 @@ pub(crate) trait ClusterPublishing: Send + Sync {
     /// Whether this node once had the right to write the cache, and has it no longer.
     fn has_lost_right(&self, id: CacheId) -> bool;
 
+    /// The command with which an administrator lets this node write `cache` too.
+    fn command_to_allow_writing(&self, cache: &Cache) -> String;
+
     /// The reason why the cluster ignores this node, if it does.
     fn exclusion_reason(&self) -> Option<&'static str>;
 

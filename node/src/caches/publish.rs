@@ -14,6 +14,7 @@ use attic_store::pusher::FirstPushers;
 use attic_store::record::PathRow;
 use attic_store::{NarHash, PathInfo, PublicKey, Store, StoreError, StorePathHash};
 
+use crate::api::advice::allow_writing;
 use crate::caches::announce::{ANNOUNCE_BATCH_LEN, AnnounceCause, ClusterPublishingSlot};
 use crate::caches::narinfo_memory::NarinfoMemoryCache;
 use crate::caches::publish_error::PublishError;
@@ -455,7 +456,7 @@ impl Publisher {
             Some(_) => sign_verified(cache, &mut merged),
             // Without the key, the path must already be signed by a node that has it.
             None if is_signed(cache, &merged) => {}
-            None => return Err(PublishError::NoKey(cache.name.clone())),
+            None => return Err(self.no_key_error(cache)),
         }
         if merged.signatures.len() > SIGNATURES_MAX {
             return Err(PublishError::TooManySignatures(merged.signatures.len()));
@@ -486,6 +487,14 @@ impl Publisher {
         why.map_or(Ok(()), |why| Err(PublishError::Excluded(why)))
     }
 
+    fn no_key_error(&self, cache: &Cache) -> PublishError {
+        let command = match self.cluster.for_cache(cache) {
+            Some((_, cluster)) => cluster.command_to_allow_writing(cache),
+            None => allow_writing(cache.name.as_str()),
+        };
+        PublishError::no_key(&cache.name, &command)
+    }
+
     fn commit_and_announce(
         &self,
         cache: &Cache,
@@ -498,7 +507,7 @@ impl Publisher {
         // Members accept the records of any node that has ever had the right to write the cache, so that its old paths
         // survive. A node that has lost that right must therefore refuse new paths by itself.
         if cluster.has_lost_right(id) {
-            return Err(PublishError::NoKey(cache.name.clone()));
+            return Err(self.no_key_error(cache));
         }
         // If members accept this node's records, unchanged rows are announced again. They are rewritten too, because a
         // peer's removal may delete them before they are in the outbox.

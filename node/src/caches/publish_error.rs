@@ -21,12 +21,8 @@ pub(crate) enum PublishError {
     )]
     Unsigned(String),
     /// This node does not have the cache's key, and the path has no cache signature.
-    #[error(
-        "this node does not have the key of cache {0}: if it has left its cluster, join \
-         again; otherwise the key has not come yet, or an administrator \
-         has to run `sudo attic-node member set NODE --write {0}`"
-    )]
-    NoKey(CacheName),
+    #[error("{0}")]
+    NoKey(String),
     /// The cluster that shares the cache ignores this node's changes. The text says why.
     #[error("{0}")]
     Excluded(&'static str),
@@ -60,6 +56,14 @@ pub(crate) enum PublishError {
 }
 
 impl PublishError {
+    /// `command` lets this node write the cache.
+    pub(crate) fn no_key(cache: &CacheName, command: &str) -> Self {
+        Self::NoKey(format!(
+            "this node does not have the key of cache {cache}: if it has left its cluster, join again; otherwise the \
+             key has not come yet, or an administrator has to run {command}"
+        ))
+    }
+
     /// Whether a retry of the same push may succeed.
     pub(crate) fn is_transient(&self) -> bool {
         matches!(

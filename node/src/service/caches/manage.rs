@@ -368,8 +368,8 @@ pub(crate) fn require_write_access(
         return Err(Failure::new(ErrorKind::Busy, message));
     }
     let message = format!(
-        "this node may not write {name} in its cluster: an administrator allows that with `sudo attic-node member set {} --write {name}`",
-        cluster.context.me
+        "this node may not write {name} in its cluster: an administrator allows that with {}",
+        cluster.view.command_to_allow_writing(cache)
     );
     Err(Failure::new(ErrorKind::Forbidden, message))
 }

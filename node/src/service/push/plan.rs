@@ -14,6 +14,7 @@ use attic_store::frame::frame_len_max;
 use attic_store::{CacheName, ImportError, Store, StoreError, StorePathHash};
 use data_encoding::HEXLOWER;
 
+use crate::api::advice::allow_writing;
 use crate::api::failure::Failure;
 use crate::api::quarantine::QuarantinedContents;
 use crate::api::wire::{CHUNK_HEADER_LEN, ChunkHeader, ChunkProof};
@@ -507,7 +508,8 @@ fn why_full(services: &Services, cache: &CacheName) -> Option<String> {
         return None;
     }
     Some(format!(
-        "the members that have room may only read: an administrator changes that with `sudo attic-node member set NODE --write {cache}`"
+        "the members that have room may only read: an administrator changes that with {}",
+        allow_writing(cache.as_str())
     ))
 }
 

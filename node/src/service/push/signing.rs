@@ -424,7 +424,8 @@ impl RemoteSigningJob {
     }
 
     fn no_key_error(&self) -> PublishError {
-        let no_key = PublishError::NoKey(self.cache.name.clone());
+        let command = self.cluster.view.command_to_allow_writing(&self.cache);
+        let no_key = PublishError::no_key(&self.cache.name, &command);
         PublishError::NotSigned(format!("{no_key}{}", self.hint()))
     }
 

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use attic_store::CacheName;
 use attic_store::clock_offset::ClockOffset;
 
+use crate::api::advice::allow_writing;
 use crate::api::bucket::BucketView;
 use crate::api::cluster::{CopyShortageCause, LostPaths, RenamedCache};
 use crate::api::inspect::Problem;
@@ -302,14 +303,20 @@ fn check_keeping_all(cluster: &ClusterStatus) -> Option<Problem> {
 fn check_unrecorded(cluster: &ClusterStatus) -> Option<Problem> {
     let title = "The cluster has lost the records of paths that this member keeps";
     let detail = format!("{} paths, which get no copies", cluster.unrecorded_paths);
-    let hint = "Push them again, or let this member announce them: on an administrator, run `sudo attic-node member set NODE --write CACHE`.";
+    let hint = format!(
+        "Push them again, or let this member announce them: on an administrator, run {}.",
+        allow_writing("CACHE")
+    );
     (cluster.unrecorded_paths > 0).then(|| Warning.of(title, detail, hint))
 }
 
 /// Reports that this member is nearly full and cannot hand its copies over.
 fn check_handover(cluster: &ClusterStatus) -> Option<Problem> {
     let title = "This member cannot make room, because the members that have room may only read";
-    let hint = "On an administrator, run `sudo attic-node member set NODE --write CACHE` for one of them, or raise `store.size-cap` here.";
+    let hint = format!(
+        "Raise `store.size-cap` here, or let one of them write: on an administrator, run {}.",
+        allow_writing("CACHE")
+    );
     cluster
         .handover_lacks_writer
         .then(|| Warning.of(title, "", hint))

@@ -126,6 +126,30 @@ fn a_removed_or_leaving_administrator_deletes_the_cluster_key() {
 }
 
 #[test]
+fn the_advice_for_a_missing_right_keeps_the_present_ones() {
+    let cluster = ProcessCluster::new(2);
+    cluster[0].run_ok(&["cache", "create", "builder", "--public"]);
+    cluster.admit(1, &["--write", "main", "--write", "team-*"]);
+    cluster.wait_writable(1, "main");
+    until("the other cache", || {
+        cluster[1]
+            .run(&["cache", "info", "builder"])
+            .status
+            .success()
+    });
+    let path = random_path("advice", 10);
+    for command in ["push", "rm"] {
+        cluster[1]
+            .run(&[command, "builder", &path])
+            .fails()
+            .prints(&format!("member set {} --write=", cluster[1].id()))
+            .prints("--write=main")
+            .prints("--write='team-*'")
+            .prints("--write=builder");
+    }
+}
+
+#[test]
 fn rights_widen_and_narrow_in_place_and_earlier_paths_stay() {
     let cluster = ProcessCluster::new(2);
     let misspelt = cluster[0]

@@ -45,9 +45,9 @@ fn a_plain_ticket_reads_the_public_caches_and_those_that_it_writes() {
     admin.run_ok(&["push", "later", &path]);
     until("the path", || server.narinfo("later", &path).status == 200);
 
-    let set = format!("member set {} --read='-public' --read=vault", server.id());
+    let set = format!("member set {} --read=-public --read=vault", server.id());
     created.prints(&set);
-    admin.run_ok(&set.replace('\'', "").split(' ').collect::<Vec<_>>());
+    admin.run_ok(&set.split(' ').collect::<Vec<_>>());
     until("the private cache", || {
         readable() == ["later", "main", "team", "vault"]
     });

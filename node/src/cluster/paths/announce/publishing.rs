@@ -8,6 +8,7 @@ use attic_store::pusher::FirstPushers;
 use attic_store::{NarHash, PathInfo, StorePathHash};
 
 use crate::api::quarantine::{Quarantine, QuarantinedContents};
+use crate::caches::Cache;
 use crate::caches::announce::{AnnounceCause, ClusterPublishing, LoggedPrivateCache};
 use crate::caches::audience::PrivateCacheId;
 use crate::cluster::membership::members::now;
@@ -17,6 +18,10 @@ impl ClusterPublishing for PathAnnouncer {
     /// Whether the other members accept this node's records for the cache.
     fn is_accepted(&self, id: CacheId) -> bool {
         self.writer.may_write(id)
+    }
+
+    fn command_to_allow_writing(&self, cache: &Cache) -> String {
+        self.view.command_to_allow_writing(cache)
     }
 
     fn has_lost_right(&self, id: CacheId) -> bool {
