@@ -144,7 +144,7 @@ impl Client {
     pub(crate) async fn create_token(
         &self,
         create: &TokenCreateRequest,
-    ) -> Result<TokenCreateReply> {
+    ) -> Result<WithCaveats<TokenCreateReply>> {
         let call = ApiRequest::post("tokens", create).once();
         self.call(call).await?.json()
     }
@@ -179,7 +179,10 @@ impl Client {
         self.get(&format!("caches/{name}")).await?.json()
     }
 
-    pub(crate) async fn create_cache(&self, create: &CacheCreateRequest) -> Result<CacheView> {
+    pub(crate) async fn create_cache(
+        &self,
+        create: &CacheCreateRequest,
+    ) -> Result<WithCaveats<CacheView>> {
         let call = ApiRequest::post("caches", create).once();
         self.call(call).await?.json()
     }
@@ -188,17 +191,21 @@ impl Client {
         &self,
         name: &CacheName,
         patch: &CachePatch,
-    ) -> Result<CacheView> {
+    ) -> Result<WithCaveats<CacheView>> {
         let call = ApiRequest::new(Method::PATCH, &format!("caches/{name}")).json(patch);
         self.call(call).await?.json()
     }
 
-    pub(crate) async fn destroy_cache(&self, name: &CacheName) -> Result<CacheView> {
+    pub(crate) async fn destroy_cache(&self, name: &CacheName) -> Result<WithCaveats<CacheView>> {
         let call = ApiRequest::new(Method::DELETE, &format!("caches/{name}")).once();
         self.call(call).await?.json()
     }
 
-    pub(crate) async fn import_key(&self, name: &CacheName, key: &KeyImport) -> Result<CacheView> {
+    pub(crate) async fn import_key(
+        &self,
+        name: &CacheName,
+        key: &KeyImport,
+    ) -> Result<WithCaveats<CacheView>> {
         let path = format!("caches/{name}/key/import");
         self.post(&path, key).await?.json()
     }
@@ -207,12 +214,16 @@ impl Client {
         &self,
         name: &CacheName,
         request: &KeyRotate,
-    ) -> Result<CacheView> {
+    ) -> Result<WithCaveats<CacheView>> {
         let call = ApiRequest::post(&format!("caches/{name}/key/rotate"), request).once();
         self.call(call).await?.json()
     }
 
-    pub(crate) async fn retire_key(&self, name: &CacheName, key: &KeyRetire) -> Result<CacheView> {
+    pub(crate) async fn retire_key(
+        &self,
+        name: &CacheName,
+        key: &KeyRetire,
+    ) -> Result<WithCaveats<CacheView>> {
         let call = ApiRequest::post(&format!("caches/{name}/key/retire"), key);
         self.call(call.once().without_timeout()).await?.json()
     }

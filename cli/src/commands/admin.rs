@@ -44,8 +44,9 @@ pub(super) async fn run(context: &Context, subcommand: AdminCommand) -> Result<(
                     ui.confirm(args.confirm, "Go on?")?;
                 }
             }
-            let done = "is no administrator any more; it still reads and writes all caches";
-            let pending = "is away, and stays an administrator until it is back";
+            let done = "is no administrator any more; it reads and writes all caches, unless `attic-node member set` narrows that";
+            let pending = "is away: if it has the cluster key, it keeps that until it is back. It then reads and writes \
+                           all caches, unless `attic-node member set` narrows that";
             (client.remove_admin(&node).await?, done, pending)
         }
     };
@@ -54,6 +55,7 @@ pub(super) async fn run(context: &Context, subcommand: AdminCommand) -> Result<(
         (false, true) => ui.note(format_args!("⏳ {name} {pending}")),
         (false, false) => ui.note(format_args!("✅ {name} {done}")),
     }
+    show_caveats(ui, &reply.caveats(node));
     Ok(())
 }
 

@@ -18,6 +18,7 @@ use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::{bytes, span};
 use crate::input::secret_key::read_secret_key;
+use crate::show::caveats::{after_caveats, show_caveats};
 use crate::show::cluster::member_label;
 use crate::ui::Ui;
 
@@ -50,7 +51,7 @@ async fn create(context: &Context, args: CacheCreateArgs) -> Result<()> {
         settings,
         key,
     };
-    let view = client.create_cache(&create).await?;
+    let view = after_caveats(ui, client.create_cache(&create).await?);
     if !args.settings.skip_signed_by.is_empty() {
         warn_of_dropped_upstream(ui, &view);
     }
@@ -123,7 +124,7 @@ async fn configure(context: &Context, args: &CacheConfigureArgs) -> Result<()> {
         let before = client.cache(&args.cache).await.ok();
         before.is_none_or(|view| is_nixos_key_skipped(&view))
     };
-    let view = client.patch_cache(&args.cache, &patch).await?;
+    let view = after_caveats(ui, client.patch_cache(&args.cache, &patch).await?);
     if may_drop {
         warn_of_dropped_upstream(ui, &view);
     }
@@ -240,7 +241,7 @@ async fn destroy(
     };
     let question = format_args!("Destroy cache \"{cache}\" with all its paths and its key?");
     ui.confirm(confirm, question)?;
-    client.destroy_cache(cache).await?;
+    show_caveats(ui, &client.destroy_cache(cache).await?.caveats);
     if json.json {
         return ui.json(&view);
     }

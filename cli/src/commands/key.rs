@@ -9,6 +9,7 @@ use crate::exit::Result;
 use crate::format::date;
 use crate::input::secret_key::read_secret_key;
 use crate::shell::quote;
+use crate::show::caveats::after_caveats;
 
 pub(super) async fn run(context: &Context, subcommand: KeyCommand) -> Result<()> {
     let ui = &context.ui;
@@ -25,7 +26,8 @@ pub(super) async fn run(context: &Context, subcommand: KeyCommand) -> Result<()>
                 keep_old_seconds: keep_old.map(DurationArg::seconds),
                 ..read_secret_key(ui, file)?
             };
-            (client.import_key(cache, &key).await?, true, json.json)
+            let view = after_caveats(ui, client.import_key(cache, &key).await?);
+            (view, true, json.json)
         }
         KeyCommand::Rotate {
             cache,
@@ -41,7 +43,8 @@ pub(super) async fn run(context: &Context, subcommand: KeyCommand) -> Result<()>
             let rotate = KeyRotate {
                 keep_old_seconds: keep_old.map(DurationArg::seconds),
             };
-            (client.rotate_key(cache, &rotate).await?, true, json.json)
+            let view = after_caveats(ui, client.rotate_key(cache, &rotate).await?);
+            (view, true, json.json)
         }
         KeyCommand::Retire {
             cache,
@@ -57,8 +60,9 @@ pub(super) async fn run(context: &Context, subcommand: KeyCommand) -> Result<()>
                 force: *force,
             };
             let waiting = ui.wait("Signing paths again");
-            let view = client.retire_key(cache, &request).await?;
+            let retired = client.retire_key(cache, &request).await?;
             drop(waiting);
+            let view = after_caveats(ui, retired);
             ui.note(format_args!("✅ The key no longer counts in \"{cache}\""));
             (view, false, json.json)
         }
@@ -86,7 +90,7 @@ pub(super) async fn run(context: &Context, subcommand: KeyCommand) -> Result<()>
             "✅ Paths in \"{cache}\" are signed with a new key"
         ));
         ui.note(format_args!(
-            "Installed machines trust it within a minute. Other users must trust the key: `attic-node use {cache}`"
+            "An installed machine trusts it within a minute after its node has learnt of it. Other users must trust the key: `attic-node use {cache}`"
         ));
     }
     Ok(())

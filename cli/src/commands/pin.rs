@@ -8,7 +8,7 @@ use crate::args::PinCommand;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::date;
-use crate::show::caveats::show_caveats;
+use crate::show::caveats::{after_caveats, show_caveats};
 
 pub(super) async fn run(context: &Context, subcommand: PinCommand) -> Result<()> {
     let ui = &context.ui;
@@ -31,9 +31,7 @@ pub(super) async fn run(context: &Context, subcommand: PinCommand) -> Result<()>
                 keep,
                 publish,
             };
-            let set = client.put_pin(&cache, name.as_str(), target).await?;
-            show_caveats(ui, &set.caveats);
-            let pin = set.reply;
+            let pin = after_caveats(ui, client.put_pin(&cache, name.as_str(), target).await?);
             if json.json {
                 return ui.json(&pin);
             }
@@ -44,9 +42,7 @@ pub(super) async fn run(context: &Context, subcommand: PinCommand) -> Result<()>
             Ok(())
         }
         PinCommand::Rollback { cache, name, json } => {
-            let set = client.roll_back_pin(&cache, name.as_str()).await?;
-            show_caveats(ui, &set.caveats);
-            let pin = set.reply;
+            let pin = after_caveats(ui, client.roll_back_pin(&cache, name.as_str()).await?);
             if json.json {
                 return ui.json(&pin);
             }

@@ -5,7 +5,6 @@ use serde_json::json;
 use crate::args::cluster::RevokeArgs;
 use crate::context::Context;
 use crate::exit::Result;
-use crate::format::count;
 use crate::input::members::{find_member, name_of, peers_in_cluster, short_id};
 use crate::show::caveats::show_caveats;
 use crate::show::cluster::name_or_id;
@@ -45,12 +44,6 @@ pub(super) async fn run(context: &Context, args: &RevokeArgs) -> Result<()> {
     } else {
         ui.note(format_args!(
             "✅ Revoked {member}; no node of the cluster talks to it any more"
-        ));
-    }
-    if reply.tickets_withdrawn > 0 {
-        ui.note(format_args!(
-            "{} that admitted this node and could admit others: withdrawn",
-            count(reply.tickets_withdrawn, "ticket")
         ));
     }
     show_caveats(ui, &caveats);

@@ -13,7 +13,7 @@ use crate::args::token::{TokenCommand, TokenCreateArgs, TokenRevokeArgs};
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::date;
-use crate::show::caveats::show_caveats;
+use crate::show::caveats::{after_caveats, show_caveats};
 use crate::ui::Ui;
 
 pub(super) async fn run(context: &Context, subcommand: TokenCommand) -> Result<()> {
@@ -45,6 +45,7 @@ async fn create(context: &Context, args: &TokenCreateArgs) -> Result<()> {
         caches,
     };
     let created = context.client()?.create_token(&request).await?;
+    let created = after_caveats(&context.ui, created);
     // A node drops the rights that it does not know, and `pin` is the only right that older nodes do not.
     if created.view.caches != request.caches {
         let message = "the node is too old for --pin: upgrade it, then create the token again";

@@ -262,7 +262,7 @@ async fn issue(
             validity_seconds: VALIDITY_SECONDS,
             caches: rights,
         };
-        token = admin.create_token(&create).await?.token;
+        token = admin.create_token(&create).await?.reply.token;
     }
     tokens.set(NetrcLogin::Machine, host, Some(&token));
     Ok(())

@@ -12,7 +12,7 @@ use crate::api::cluster::{LostPath, LostPaths, NodeId, RevokeReply};
 use crate::api::command_hints::ShellContext;
 use crate::api::paths::RemoveReply;
 
-/// One line for the operator. It has no full stop, and its commands are in backticks.
+/// One line for the operator. It begins with a word, has no full stop, and its commands are in backticks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Caveat {
     pub kind: CaveatKind,
@@ -55,7 +55,7 @@ impl RemoveReply {
             caveats.push(unheard("they serve these paths"));
         }
         for path in &self.needed_by {
-            let text = format!("{path} stays in the cache, and needs a removed path");
+            let text = format!("the path {path} stays in the cache, and needs a removed path");
             caveats.push(warning(text));
         }
         for pinned in &self.pinned {
@@ -75,6 +75,15 @@ impl RevokeReply {
         let mut caveats = Vec::new();
         if self.unheard {
             caveats.push(unheard("they go on talking to it"));
+        }
+        match self.tickets_withdrawn {
+            0 => {}
+            1 => caveats.push(warning(
+                "the ticket that admitted it is withdrawn, with its remaining uses",
+            )),
+            tickets => caveats.push(warning(format!(
+                "the {tickets} tickets that admitted it are withdrawn, with their remaining uses"
+            ))),
         }
         if self.lacks_keeper {
             caveats.extend(missing_keeper());

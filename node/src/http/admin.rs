@@ -38,8 +38,8 @@ use crate::http::state::HttpServer;
 use crate::http::{bucket, builds, cluster, insight, members, push, sharing, tokens};
 use crate::service::caches::listing::PathLister;
 use crate::service::caches::manage::{
-    create_cache, destroy_cache, older_writers, patch_cache, replace_key, require_write_access,
-    tenant_mark_refusal,
+    change_caveats, create_cache, destroy_cache, older_writers, patch_cache, replace_key,
+    require_write_access, tenant_mark_refusal,
 };
 use crate::service::caches::pinning::{self, pin_caveats, pin_view};
 use crate::service::caches::remove::remove_paths;
@@ -248,7 +248,7 @@ async fn create(
     server: AppState,
     caller: Extension<Caller>,
     request: Request,
-) -> CreatedResult<CacheView> {
+) -> CreatedResult<WithCaveats<CacheView>> {
     let new: CacheCreateRequest = server.read_json(request).await?;
     let name = new.name;
     let settings = new.settings;
@@ -258,9 +258,21 @@ async fn create(
     // The right to create covers the initial settings.
     check_settings(&Rights::ALL, &caller, &settings)?;
     let secret = new.key.as_ref().map(parse_secret).transpose()?;
+    let services = Arc::clone(&server.services);
     let view =
-        try_blocking(move || create_cache(&server.services, &caller, &name, settings, secret));
-    Ok((StatusCode::CREATED, Json(view.await?)))
+        try_blocking(move || create_cache(&services, &caller, &name, settings, secret)).await?;
+    let reply = changed(&server, view, "they do not have the cache").await;
+    Ok((StatusCode::CREATED, reply))
+}
+
+/// The response to a change that concerns all members if the cache is shared.
+async fn changed(
+    server: &HttpServer,
+    reply: CacheView,
+    effect: &str,
+) -> Json<WithCaveats<CacheView>> {
+    let caveats = change_caveats(&server.services, reply.shared, effect).await;
+    Json(WithCaveats { reply, caveats })
 }
 
 async fn show(server: AppState, name: Path<String>, headers: HeaderMap) -> ApiResult<CacheView> {
@@ -276,7 +288,7 @@ async fn patch(
     name: Path<String>,
     caller: Extension<Caller>,
     request: Request,
-) -> ApiResult<CacheView> {
+) -> ApiResult<WithCaveats<CacheView>> {
     let patch: CachePatch = server.read_json(request).await?;
     check_settings(&server.services.rights(&caller, &name), &caller, &patch)?;
     // A token that is limited to some names may not change whether a cache is a tenant's.
@@ -284,28 +296,34 @@ async fn patch(
         return Err(tenant_mark_refusal());
     }
     let name = parse_name(&name)?;
-    try_blocking(move || {
-        let mut view = patch_cache(&server.services, &name, &patch)?.view();
+    let is_for_all = patch.is_for_all_members() || patch.shared.is_some();
+    let services = Arc::clone(&server.services);
+    let reply = try_blocking(move || {
+        let mut view = patch_cache(&services, &name, &patch)?.view();
         if patch.require_signed_by.is_some() {
             // The reply names the members that may write the cache but are too old to enforce this setting.
-            view.older_writers = older_writers(&server.services, &name);
+            view.older_writers = older_writers(&services, &name);
         }
-        Ok(Json(view))
+        Ok(view)
     })
-    .await
+    .await?;
+    let effect = "the change does not apply for them";
+    let caveats = change_caveats(&server.services, reply.shared && is_for_all, effect).await;
+    Ok(Json(WithCaveats { reply, caveats }))
 }
 
-async fn destroy(server: AppState, name: Path<String>) -> ApiResult<CacheView> {
+async fn destroy(server: AppState, name: Path<String>) -> ApiResult<WithCaveats<CacheView>> {
     let name = parse_name(&name)?;
-    let cache = try_blocking(move || destroy_cache(&server.services, &name));
-    Ok(Json(cache.await?.view()))
+    let services = Arc::clone(&server.services);
+    let cache = try_blocking(move || destroy_cache(&services, &name)).await?;
+    Ok(changed(&server, cache.view(), "they serve the cache").await)
 }
 
 async fn import_key(
     server: AppState,
     name: Path<String>,
     request: Request,
-) -> ApiResult<CacheView> {
+) -> ApiResult<WithCaveats<CacheView>> {
     let key: KeyImport = server.read_json(request).await?;
     let name = parse_name(&name)?;
     let secret = Some(parse_secret(&key)?);
@@ -316,7 +334,7 @@ async fn rotate_key(
     server: AppState,
     name: Path<String>,
     request: Request,
-) -> ApiResult<CacheView> {
+) -> ApiResult<WithCaveats<CacheView>> {
     let rotate: KeyRotate = if has_body(request.headers()) {
         server.read_json(request).await?
     } else {
@@ -333,22 +351,27 @@ async fn switch_key(
     name: CacheName,
     secret: Option<SecretKey>,
     keep_old_seconds: Option<u64>,
-) -> ApiResult<CacheView> {
+) -> ApiResult<WithCaveats<CacheView>> {
     let services = Arc::clone(&server.services);
     let cache = blocking(move || replace_key(&services, &name, secret, keep_old_seconds)).await?;
     manage::wait_for_key_journal(&server.services).await;
-    Ok(Json(cache.view()))
+    Ok(changed(
+        server,
+        cache.view(),
+        "they sign with the old key, and do not know the new one",
+    )
+    .await)
 }
 
 async fn retire_key(
     server: AppState,
     name: Path<String>,
     request: Request,
-) -> ApiResult<CacheView> {
+) -> ApiResult<WithCaveats<CacheView>> {
     let key = server.read_json(request).await?;
     let name = parse_name(&name)?;
     let cache = manage::retire_key(&server.services, &name, key).await?;
-    Ok(Json(cache.view()))
+    Ok(changed(&server, cache.view(), "they trust the key").await)
 }
 
 #[derive(Deserialize)]

@@ -31,24 +31,26 @@ pub(super) fn routes() -> Router<Arc<HttpServer>> {
         .route("/cluster/refound", post(refound))
 }
 
-async fn add_admin(server: AppState, Path(node): Path<String>) -> ApiResult<MemberRightsReply> {
+type RightsResult = ApiResult<WithCaveats<MemberRightsReply>>;
+
+async fn add_admin(server: AppState, Path(node): Path<String>) -> RightsResult {
     let cluster = server.services.require_cluster()?;
-    Ok(Json(admins::add_admin(&cluster, &node).await?))
+    with_caveats(&server, &node, admins::add_admin(&cluster, &node).await?)
 }
 
-async fn remove(server: AppState, Path(node): Path<String>) -> ApiResult<MemberRightsReply> {
+async fn remove(server: AppState, Path(node): Path<String>) -> RightsResult {
     let cluster = server.services.require_cluster()?;
-    Ok(Json(admins::remove(&cluster, &node).await?))
+    with_caveats(&server, &node, admins::remove(&cluster, &node).await?)
 }
 
-async fn set_rights(
-    server: AppState,
-    Path(node): Path<String>,
-    request: Request,
-) -> ApiResult<WithCaveats<MemberRightsReply>> {
+async fn set_rights(server: AppState, Path(node): Path<String>, request: Request) -> RightsResult {
     let change = server.read_json(request).await?;
     let cluster = server.services.require_cluster()?;
     let reply = admins::set_rights(&cluster, &node, change).await?;
+    with_caveats(&server, &node, reply)
+}
+
+fn with_caveats(server: &HttpServer, node: &str, reply: MemberRightsReply) -> RightsResult {
     let caveats = reply.caveats(node.parse().map_err(Failure::bad_request)?);
     let shell = machine_shell(&server.local);
     Ok(Json(WithCaveats { reply, caveats }.adapted(&shell)))

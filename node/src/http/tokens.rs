@@ -10,6 +10,7 @@ use axum::{Extension, Json, Router};
 use hyper::StatusCode;
 
 use crate::api::ErrorKind;
+use crate::api::caveats::WithCaveats;
 use crate::api::failure::Failure;
 use crate::api::token::{
     CacheRights, DerivedTokenReply, TokenCreateReply, TokenCreateRequest, TokenExchangeRequest,
@@ -41,7 +42,10 @@ async fn list(server: AppState) -> Json<Vec<TokenView>> {
     Json(server.services.tokens.list(unix_now()))
 }
 
-async fn create(server: AppState, request: Request) -> CreatedResult<TokenCreateReply> {
+async fn create(
+    server: AppState,
+    request: Request,
+) -> CreatedResult<WithCaveats<TokenCreateReply>> {
     let requested: TokenCreateRequest = server.read_json(request).await?;
     let subject = requested.subject.trim().to_owned();
     if !(1..=SUBJECT_LEN_MAX).contains(&subject.len()) || subject.contains(char::is_control) {
@@ -54,9 +58,10 @@ async fn create(server: AppState, request: Request) -> CreatedResult<TokenCreate
         let until = now.saturating_add(requested.validity_seconds.min(VALIDITY_MAX));
         // If the subject's tokens were just revoked, the issue time is moved past that, so that the new one is valid.
         let from = server.services.issue_time(&subject, now);
-        let created = create_token(&server, subject, requested.caches, (from, until))?;
-        server.services.tokens.issue(created.view.clone(), now)?;
-        Ok(created)
+        let reply = create_token(&server, subject, requested.caches, (from, until))?;
+        server.services.tokens.issue(reply.view.clone(), now)?;
+        let caveats = tokens::issue_caveats(&server.services, &reply.view.caches);
+        Ok(WithCaveats { reply, caveats })
     });
     Ok((StatusCode::CREATED, Json(created.await?)))
 }

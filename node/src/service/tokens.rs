@@ -1,11 +1,11 @@
-//! Revokes tokens, and reports where they still work. `Services::rights` decides where a revocation applies.
+//! Revokes tokens, and reports where they do and do not work. `Services::rights` decides where a revocation applies.
 
 use std::sync::Arc;
 
 use crate::api::ErrorKind;
 use crate::api::caveats::{Caveat, unheard, warning};
 use crate::api::failure::Failure;
-use crate::api::token::{CachePattern, TokenRevoke, TokenView};
+use crate::api::token::{CachePattern, CacheRights, TokenRevoke, TokenView};
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::sys::clock::unix_now;
@@ -48,6 +48,25 @@ pub(crate) async fn revoke(
         caveats.push(unheard("the token still works on them"));
     }
     Ok(caveats)
+}
+
+/// The caveats of a token that this node has issued, which grants no more than the node itself may do.
+pub(crate) fn issue_caveats(services: &Services, granted: &CacheRights) -> Vec<Caveat> {
+    let mut caveats = Vec::new();
+    let Some(cluster) = services.cluster.get() else {
+        return caveats;
+    };
+    for cache in services.local.caches.shared() {
+        let rights = granted.for_cache(&cache.name);
+        if (rights.push || rights.delete || rights.pin) && !cluster.parts.writer.may_write(cache.id)
+        {
+            caveats.push(warning(format!(
+                "the token cannot change \"{}\", because this node may not write that cache: issue it on a member that may",
+                cache.name
+            )));
+        }
+    }
+    caveats
 }
 
 fn is_named(token: &TokenView, target: &TokenRevoke) -> bool {

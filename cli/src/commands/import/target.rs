@@ -10,6 +10,7 @@ use crate::commands::import::ImportRun;
 use crate::exit::{CliError, Result};
 use crate::format::span;
 use crate::import::attic::AtticCache;
+use crate::show::caveats::{after_caveats, show_caveats};
 
 /// State of the node's cache that an attic cache is imported into.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -162,7 +163,7 @@ impl ImportRun<'_> {
         };
         if target == TargetCacheState::Empty {
             self.client.patch_cache(name, settings).await?;
-            self.client.import_key(name, &key).await?;
+            show_caveats(self.ui, &self.client.import_key(name, &key).await?.caveats);
             return Ok(());
         }
         let create = CacheCreateRequest {
@@ -170,7 +171,8 @@ impl ImportRun<'_> {
             settings: settings.clone(),
             key: Some(key),
         };
-        if let Some(why) = self.client.create_cache(&create).await?.unshared_because {
+        let view = after_caveats(self.ui, self.client.create_cache(&create).await?);
+        if let Some(why) = view.unshared_because {
             self.ui.warn(format_args!(
                 "cache {name} is on this node only, because {why}"
             ));

@@ -8,6 +8,7 @@ use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::{CacheConfig, MemberAbilities};
 use attic_store::{CacheName, PublicKey, SecretKey};
 
+use crate::api::caveats::{Caveat, unheard};
 use crate::api::failure::Failure;
 use crate::api::{CachePatch, CacheView, ErrorKind, KeyRetire};
 use crate::auth::Caller;
@@ -61,6 +62,19 @@ pub(crate) fn create_cache(
         older_writers: older_writers(services, name),
         ..cache.view()
     })
+}
+
+/// The caveats of a change to a cache that was just made. If it `is_for_all` members, `effect` is what happens on them
+/// until they learn of it.
+pub(crate) async fn change_caveats(
+    services: &Services,
+    is_for_all: bool,
+    effect: &str,
+) -> Vec<Caveat> {
+    match services.cluster.get() {
+        Some(cluster) if is_for_all && cluster.is_log_undelivered().await => vec![unheard(effect)],
+        Some(_) | None => Vec::new(),
+    }
 }
 
 pub(crate) fn tenant_mark_refusal() -> Failure {

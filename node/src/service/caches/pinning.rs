@@ -10,7 +10,7 @@ use std::sync::Arc;
 use attic_store::record::Pin;
 use attic_store::{StoreError, StorePath, StorePathHash};
 
-use crate::api::caveats::{Caveat, unheard};
+use crate::api::caveats::Caveat;
 use crate::api::failure::Failure;
 use crate::api::{ErrorKind, PinPut, PinView};
 use crate::auth::Caller;
@@ -20,7 +20,7 @@ use crate::cluster::paths::flush::deliver_log_to_all;
 use crate::cluster::paths::retention::pins::{PinError, members_needing_pin};
 use crate::cluster::requests::nix_store_access::is_removed;
 use crate::service::Services;
-use crate::service::caches::manage::require_write_access;
+use crate::service::caches::manage::{change_caveats, require_write_access};
 use crate::service::caches::remove::find_remote_path;
 use crate::sys::clock::unix_now;
 
@@ -162,12 +162,12 @@ pub(crate) async fn unpin(
 
 /// The caveats of a change to a pin of `cache` that was just made.
 pub(crate) async fn pin_caveats(services: &Services, cache: &Cache) -> Vec<Caveat> {
-    match services.as_shared(cache) {
-        Some((_, cluster)) if cluster.is_log_undelivered().await => {
-            vec![unheard("the pin stays as it was on them")]
-        }
-        Some(_) | None => Vec::new(),
-    }
+    change_caveats(
+        services,
+        cache.settings.shared_as.is_some(),
+        "the pin stays as it was on them",
+    )
+    .await
 }
 
 /// Returns the path of a pin's newest revision, if that is published and was not removed. Blocks on the disk.

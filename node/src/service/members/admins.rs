@@ -86,7 +86,7 @@ pub(crate) async fn set_rights(
         !has_arrived().await
     };
     Ok(MemberRightsReply {
-        unheard: pending && cluster.is_log_undelivered().await,
+        unheard: cluster.is_log_undelivered().await,
         unknown_caches: unknown_caches(cluster, &scopes),
         keys_to_rotate,
         ..rights_reply(role, &scopes, pending)
@@ -114,7 +114,7 @@ pub(crate) async fn add_admin(
     cluster.context.network.reach(&[node]).await;
     let is_done = node == cluster.context.me
         || (cluster.context.is_open(&node) && wait_until(cluster, has_key).await);
-    Ok(rights_reply(Role::Keeper, &Scopes::all(), !is_done))
+    Ok(all_rights_reply(cluster, !is_done).await)
 }
 
 /// Demotes an administrator to a keeper with all scopes. It deletes the cluster key when it learns of that.
@@ -133,7 +133,7 @@ pub(crate) async fn remove(
     announce(cluster, node, all_rights(), |rights| rights).await?;
     cluster.context.network.reach(&[node]).await;
     let pending = node != cluster.context.me && !cluster.context.is_open(&node);
-    Ok(rights_reply(Role::Keeper, &Scopes::all(), pending))
+    Ok(all_rights_reply(cluster, pending).await)
 }
 
 /// Gives up this node's administrator rights before it leaves, so that it does not get them back by joining again.
@@ -336,6 +336,13 @@ fn require_other_admin(cluster: &Cluster, node: NodeId) -> Result<(), Failure> {
 
 fn is_of_older_version(cluster: &Cluster, node: NodeId) -> bool {
     cluster.label_of(node).runs_first_version()
+}
+
+async fn all_rights_reply(cluster: &Cluster, pending: bool) -> MemberRightsReply {
+    MemberRightsReply {
+        unheard: cluster.is_log_undelivered().await,
+        ..rights_reply(Role::Keeper, &Scopes::all(), pending)
+    }
 }
 
 fn rights_reply(role: Role, scopes: &Scopes, pending: bool) -> MemberRightsReply {

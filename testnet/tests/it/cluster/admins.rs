@@ -150,6 +150,24 @@ fn the_advice_for_a_missing_right_keeps_the_present_ones() {
 }
 
 #[test]
+fn a_token_that_grants_more_than_its_node_may_do_comes_with_a_warning() {
+    let cluster = ProcessCluster::new(2);
+    cluster.admit(1, &[]);
+    let create = [
+        "token",
+        "create",
+        "--sub=ci",
+        "--validity=1d",
+        "--push=main",
+    ];
+    let warning = "the token cannot change";
+    until("the warning", || {
+        cluster[1].run_ok(&create).stderr.contains(warning)
+    });
+    assert!(!cluster[0].run_ok(&create).stderr.contains(warning));
+}
+
+#[test]
 fn rights_widen_and_narrow_in_place_and_earlier_paths_stay() {
     let cluster = ProcessCluster::new(2);
     let misspelt = cluster[0]

@@ -389,7 +389,7 @@ fn revoke_takes_a_name_or_the_beginning_of_an_id() {
     founder
         .run_ok(&["revoke", "laptop", "--no-confirm"])
         .prints(&format!("Revoked {}", laptop.id()))
-        .prints("1 ticket that admitted this node")
+        .prints("the ticket that admitted it is withdrawn")
         .prints("`attic-node key rotate main`, and `attic-node key retire main KEY`");
     assert!(peer(&founder, &laptop.id()).is_none());
     founder

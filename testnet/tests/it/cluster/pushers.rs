@@ -127,9 +127,18 @@ fn commands_that_reach_no_member_say_so() {
         &["rm", "main", &old],
         &["token", "revoke", "--sub", "ci", "--no-confirm"],
         &["member", "set", &other, "--read", "*"],
+        &["member", "set", &other, "--read=-public"],
+        &["admin", "add", &other, "--no-confirm"],
+        &["admin", "remove", &other],
+        &["cache", "create", "spare", "--public"],
+        &["cache", "configure", "spare", "--priority", "7"],
+        &["key", "rotate", "spare", "--no-confirm"],
+        &["cache", "destroy", "spare", "--no-confirm"],
     ] {
         cluster[0].run_ok(command).prints(unheard);
     }
+    let local = cluster[0].run_ok(&["cache", "create", "own", "--local"]);
+    assert!(!local.stderr.contains(unheard), "{}", local.stderr);
     let quarantine = ["quarantine", "main", "--by-member", &thief];
     cluster[0]
         .run(&quarantine)

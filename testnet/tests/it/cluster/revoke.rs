@@ -90,7 +90,7 @@ fn a_revoked_node_reports_it_and_can_rejoin_under_a_new_id() {
     let id = cluster[2].id();
     let revoke = ["revoke", &id, "--no-confirm"];
     let revoked = cluster[0].run_ok(&revoke);
-    revoked.prints("1 ticket that admitted this node");
+    revoked.prints("the ticket that admitted it is withdrawn");
     let revocation = wait_for_revoked_status(&cluster, 2, &[0, 1]);
     assert!(revocation["said_by"][0]["name"].is_string(), "{revocation}");
     let assert_reported = |cluster: &ProcessCluster| {
