@@ -135,10 +135,15 @@ fn print(ui: &Ui, cluster: &ClusterView) -> Result<()> {
         revoked,
         cluster.forked,
     );
-    let connected = count_connected(cluster.connected, cluster.members);
+    let is_excluded = revoked.is_some() || cluster.forked;
+    let connected = if is_excluded {
+        cluster.connected
+    } else {
+        count_connected(cluster.connected, cluster.members)
+    };
     let mut members = format!("{} ({connected} connected)", cluster.members);
     // A terminal gets friendlier text. The output for a pipe stays as scripts expect it.
-    if ui.data_screen().is_some() && revoked.is_none() && !cluster.forked {
+    if ui.data_screen().is_some() && !is_excluded {
         members = connected_text(cluster.connected, cluster.members);
         if !cluster.lasting && cluster.certificate_expires >= unix_now() {
             certificate.push_str("; renewed automatically");

@@ -123,6 +123,13 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
         desired.needs_daemon = Some(true);
     }
     let applied = machine.apply(&desired, DaemonRestart::AfterBuilds);
+    if let Some(former) = &earlier.pusher
+        && desired.pusher.as_ref().is_some_and(|cache| cache != former)
+    {
+        ui.warn(format_args!(
+            "this ends pushing to \"{former}\": a machine pushes its builds to one cache"
+        ));
+    }
     if args.no_push {
         pushing::warn_of_leftovers(changes, Some(&earlier.push_filter));
     }

@@ -22,7 +22,7 @@ use crate::ui::terminal_size::{TerminalSize, shorten, width};
 pub(super) async fn run(context: &Context, args: JsonArgs) -> Result<()> {
     let ui = &context.ui;
     let client = context.client()?;
-    let all = require_cluster(&client, client.members_with_health().await?).await?;
+    let mut all = require_cluster(&client, client.members_with_health().await?).await?;
     let peers: Vec<PeerView> = all.iter().filter(|peer| !peer.is_self).cloned().collect();
     if args.json {
         return ui.json(&peers);
@@ -46,6 +46,8 @@ pub(super) async fn run(context: &Context, args: JsonArgs) -> Result<()> {
             date(last)
         ))?;
     }
+    // As in `status`, the CI jobs of other machines do not count.
+    all.retain(|peer| peer.is_self || !peer.temporary);
     let mut team = team_lines(&all);
     // Without any health report, show this node's own problems, which may be why the others are away.
     if all.iter().all(|peer| peer.verdict.is_none())
@@ -221,6 +223,7 @@ fn writes(peer: &PeerView) -> String {
 
 fn role_cell(peer: &PeerView) -> String {
     match (peer.admin, peer.role) {
+        (false, _) if peer.temporary => "CI job".to_owned(),
         (true, Role::Member) => "admin".to_owned(),
         (true, role) => format!("admin,{role}"),
         (false, role) => role.to_string(),
@@ -251,6 +254,9 @@ fn note_cell(peer: &PeerView) -> String {
         return FORKED_NOTE.to_owned();
     }
     let mut notes = Vec::new();
+    if peer.temporary {
+        notes.push("CI job".to_owned());
+    }
     if peer.admin {
         notes.push("administrator".to_owned());
     } else if !peer.write.is_empty() {

@@ -114,7 +114,11 @@ fn print_cluster(ui: &Ui, cluster: &ClusterStatus) -> Result<()> {
     let banned = suffix((cluster.banned > 0).then(|| format!(", {} banned", cluster.banned)));
     let name = &cluster.name;
     let members = cluster.members;
-    let connected = count_connected(cluster.connected, members);
+    let connected = if cluster.revoked.is_some() || cluster.forked {
+        cluster.connected
+    } else {
+        count_connected(cluster.connected, members)
+    };
     ui.data(format_args!(
         "Cluster: {name}, {members} members ({connected} connected{banned})"
     ))?;
