@@ -1,6 +1,7 @@
 // Requests to the node, its latest description of itself, and the token, which lives in this tab alone.
 
 const KEY = "attic-node-token";
+const NO_ANSWER = "the node did not answer";
 
 /** The node answered, but with an error. */
 export class Refusal extends Error {
@@ -47,9 +48,11 @@ export async function call(route, parts = [], body, token = currentToken()) {
     headers: { "Content-Type": "application/json", ...(token !== null && { Authorization: `Bearer ${token}` }) },
     signal: AbortSignal.timeout(route.startsWith("GET about") ? 10_000 : 120_000),
   }).catch(() => {
-    throw new Error("the node does not answer");
+    throw new Error(NO_ANSWER);
   });
   if (response.ok) return JSON.parse((await response.text()) || "null");
-  const error = await response.json().catch(() => ({ message: `the answer was ${response.status}` }));
+  // The node's own errors are JSON. A proxy answers with these codes in its place.
+  const message = [502, 503, 504].includes(response.status) ? NO_ANSWER : `the answer was ${response.status}`;
+  const error = await response.json().catch(() => ({ message }));
   throw new Refusal(response.status, error.message);
 }

@@ -1,7 +1,7 @@
 // The frame of the page: navigation, signing in, and the node's health.
 
 import { Refusal, about, call, currentToken, isSignedIn, setAbout, signIn, signOut } from "./api.js";
-import { announce, banner, button, byId, card, field, form, h, note, prose, refreshFollowers, snippet, title, update } from "./dom.js";
+import { announce, banner, button, byId, card, changeView, field, form, h, note, prose, refreshFollowers, snippet, title, update } from "./dom.js";
 import { machines } from "./machines.js";
 import { overview } from "./overview.js";
 import { paths } from "./paths.js";
@@ -44,6 +44,7 @@ function render() {
 
 function navigate() {
   if (!about) return;
+  changeView();
   showHealth();
   render();
   document.querySelector("h1")?.focus();
@@ -103,6 +104,7 @@ async function checkHealth() {
     const isFirst = !about;
     const hasChanged = isFirst || isDown || outline(answer) !== outline(about);
     setAbout(answer);
+    if (isDown) byId("message").replaceChildren();
     isDown = false;
     update(byId("names"), about.machine ?? "attic-node",
       about.machine && h("small", {}, about.cluster ? `in cluster ${about.cluster}` : "in no cluster"));

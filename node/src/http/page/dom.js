@@ -138,21 +138,31 @@ export const bullets = (items) => items.length > 0 && h("ul", {}, ...items.map((
 /** @param {string} text */
 export function announce(text, tone = "good") {
   const message = banner(tone, text);
+  message.dataset.view = location.hash;
   // A dialog covers the rest of the page.
   (document.querySelector("dialog[open] [role=alert]") ?? byId("message")).replaceChildren(message);
   setTimeout(() => message.remove(), tone === "good" ? 4000 : 15_000);
 }
 
 /**
- * Reports a change. The node's caveats stay until they are dismissed, also in other views.
+ * Reports a change. The node's caveats stay in the current view until they are dismissed.
  * @param {string} done a sentence without its full stop @param {Outcome} outcome
  */
 export function conclude(done, outcome) {
   if (!outcome?.caveats) return announce(`${done}.`);
   const lines = outcome.caveats.map(({ kind, text }) => (kind === "item" ? note(text) : prose(sentence(text))));
   const report = banner("warning", `${done}, but note:`, ...lines, h("div", { class: "row" }, button("Dismiss", () => report.remove())));
+  report.dataset.view = location.hash;
   byId("outcome").prepend(report);
   report.scrollIntoView({ block: "nearest" });
+}
+
+/** Closes the dialogs, and shows only the messages of the current view. */
+export function changeView() {
+  for (const dialog of document.querySelectorAll("dialog")) dialog.close();
+  for (const message of document.querySelectorAll("[data-view]")) {
+    message.toggleAttribute("hidden", message.getAttribute("data-view") !== location.hash);
+  }
 }
 
 /** Runs one action of a control at a time, and shows its failure. @param {HTMLElement} control @param {() => unknown} action */
@@ -196,26 +206,37 @@ export function modal(heading, ...children) {
   return dialog;
 }
 
+/** @typedef {() => Child[] | Promise<Child[]>} Effects */
+
 /**
- * Acts only after a confirmation.
- * @param {string} verb @param {string} object @param {Child[]} effects @param {() => unknown} action
+ * Acts only after a confirmation. The effects are then loaded again, and if they have changed, the question is repeated.
+ * @param {string} verb @param {string} object @param {Effects} effects @param {() => unknown} action
+ * @param {Node} [confirmed]
+ * @returns {Promise<unknown>}
  */
-export function ask(verb, object, effects, action) {
+export async function ask(verb, object, effects, action, confirmed) {
+  const view = location.hash;
+  const current = h("div", {}, ...await effects());
+  if (confirmed?.isEqualNode(current)) return action();
+  if (view !== location.hash) return;
   const confirm = () => {
     dialog.close();
-    return action();
+    return ask(verb, object, effects, action, current);
   };
-  const dialog = modal(`${verb} ${object}?`, ...effects, h("div", { class: "row" },
-    button("Cancel", () => dialog.close()),
-    button(`Yes, ${verb.toLowerCase()}`, confirm, { class: "error" })));
+  const dialog = modal(`${verb} ${object}?`,
+    confirmed && banner("warning", "Nothing was done, because this has changed meanwhile."),
+    current,
+    h("div", { class: "row" },
+      button("Cancel", () => dialog.close()),
+      button(`Yes, ${verb.toLowerCase()}`, confirm, { class: "error" })));
 }
 
 /**
- * A button that asks before it acts. The effects are loaded when it is pressed, so that they are current.
- * @param {string} verb @param {string} object @param {() => Child[] | Promise<Child[]>} effects @param {() => unknown} action
+ * A button that asks before it acts.
+ * @param {string} verb @param {string} object @param {Effects} effects @param {() => unknown} action
  */
 export const dangerous = (verb, object, effects, action) =>
-  button(verb, async () => ask(verb, object, await effects(), action), { class: "error", "aria-label": `${verb} ${object}` });
+  button(verb, () => ask(verb, object, effects, action), { class: "error", "aria-label": `${verb} ${object}` });
 
 /** @param {string} text */
 export function snippet(text) {

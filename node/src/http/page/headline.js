@@ -3,6 +3,7 @@
 
 import { about, call } from "./api.js";
 import { banner, card, figures, h, note, prose } from "./dom.js";
+import { isMember } from "./mesh.js";
 import { bytes, count, date, span, sum } from "./words.js";
 
 /** @param {Savings[]} all @param {number} silent */
@@ -61,7 +62,7 @@ function ownBuilds(whose, builds) {
 
 /** Only an administrator gets the health reports of the members, with their savings. */
 export async function headline() {
-  const peers = await call("GET peers?all=true&verdicts=true");
+  const peers = (await call("GET peers?all=true&verdicts=true")).filter(isMember);
   const verdicts = peers.flatMap(({ name, node, is_self, verdict }) =>
     (verdict ? [{ ...verdict, whose: is_self ? "this machine" : name ?? node }] : []));
   const all = verdicts.length > 0 ? verdicts : [{ ...await call("GET status?recent=true"), whose: "this machine" }];

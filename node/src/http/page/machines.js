@@ -46,7 +46,10 @@ function editRights(peer, reload) {
       ? await call("PUT peers/*/admin", [peer.node])
       : await call("PATCH peers/*/rights", [peer.node], { role: role.value, read: words(read), write: words(write), demote: peer.admin });
     dialog.close();
-    conclude(reply.pending ? "Saved; it gains the rights when it next meets an administrator" : "Saved", reply);
+    const isDemoted = peer.admin && role.value !== "administrator";
+    const rest = isDemoted ? peer.state !== "connected" && "it is away, and if it has the cluster key, it keeps that until it is back"
+      : reply.pending && "it gains the new ones when it next meets an administrator";
+    conclude(`Saved the rights of ${fullName(peer)}${rest ? `; ${rest}` : ""}`, reply);
     await reload();
   };
   const editor = form([field("Role", role), field("Reads", read), field("Writes", write), explanation], "Save", save);
@@ -63,6 +66,7 @@ function members(invitation) {
   };
   const revokeEffects = () => [
     note("It is shut out of the cluster, and needs a new ticket to return. "
+      + "If this node has printed the ticket that admitted it, the remaining uses of that ticket are withdrawn. "
       + "The cluster loses the paths that only it stores, and the tokens that it has issued stop working on the others."),
   ];
   /** @param {Peer} peer @param {boolean} mayChange */
@@ -77,7 +81,7 @@ function members(invitation) {
       Machine: withDetails(peer.name ?? "", h("code", { title: peer.node }, shortId(peer.node)), `version ${peer.version ?? "unknown"}`),
       State: h("div", {}, state, withDetails("", ...problems.map(({ title }) => `${title}.`), route(peer), seen, peer.reason,
         peer.needs_upgrade && "needs an upgrade to carry paths through a relay"), badges(peer)),
-      Rights: withDetails(`${peer.admin ? "administrator" : peer.role}${peer.pending ? " (pending)" : ""}`,
+      Rights: withDetails(`${peer.admin ? "administrator" : peer.temporary ? "CI job" : peer.role}${peer.pending ? " (pending)" : ""}`,
         !peer.admin && `reads ${caches(peer.read)}`, !peer.admin && `writes ${caches(peer.write)}${peer.no_key ? " (no key)" : ""}`),
       Traffic: !peer.is_self && withDetails("", `${bytes(peer.sent_bytes)} sent`, `${bytes(peer.received_bytes)} received`),
       ...(mayChange && {
@@ -96,7 +100,7 @@ function members(invitation) {
     // The first ticket makes the cluster.
     invitation.hidden = !mayChange && peers.some((peer) => peer.is_self);
     const present = peers.filter((peer) => peer.state !== "left");
-    const left = peers.length - present.length;
+    const left = peers.filter((peer) => peer.state === "left" && !peer.temporary).length;
     return [
       present.length > 0 && table(present.map((peer) => row(peer, mayChange)), ""),
       left > 0 && note(`${left} ${left === 1 ? "machine has" : "machines have"} left lately.`),

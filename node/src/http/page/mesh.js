@@ -32,12 +32,16 @@ const TRAITS = /** @type {const} */ ([
   { key: "shares_store", label: "shares", meaning: "shares its Nix store", shape: "M8 10V2M5 5l3-3 3 3M3 9v5h10V9" },
   { key: "keeps_all", label: "keeps all", meaning: "keeps all paths", shape: "M2 3h12v3H2zM3 6v8h10V6M7 9h2" },
   { key: "paused", label: "paused", meaning: "has paused sharing", shape: "M5.5 3v10M10.5 3v10" },
+  { key: "temporary", label: "CI job", meaning: "is a CI job, and not counted", shape: "M5 3l8 5-8 5z" },
 ]);
 
 const DIRECTIONS = /** @type {const} */ ([
   { key: "incoming", arrow: "↓", meaning: "to this machine" },
   { key: "outgoing", arrow: "↑", meaning: "from this machine" },
 ]);
+
+/** As in `status`, the CI jobs of other machines do not count. @param {Peer} peer */
+export const isMember = (peer) => peer.is_self || !peer.temporary;
 
 export function mesh() {
   const withRates = rateMeter();
@@ -185,6 +189,6 @@ export const badges = (peer) =>
 
 /** @param {Member[]} members */
 const legend = (members) => h("div", { class: "legend" },
-  h("b", {}, `${members.filter(({ state }) => state === "connected").length} of ${members.length} connected`),
+  h("b", {}, `${members.filter(isMember).filter(({ state }) => state === "connected").length} of ${members.filter(isMember).length} connected`),
   ...traits(members).map((trait) => h("span", {}, icon(trait), trait.meaning)),
   ...DIRECTIONS.map(({ key, arrow, meaning }) => h("span", {}, h("b", { class: key }, arrow), ` ${meaning}`)));

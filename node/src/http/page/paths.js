@@ -118,7 +118,8 @@ function deletion(cache, path) {
   const remove = async (dry_run) => {
     const reply = await call("POST caches/*/remove", [cache], { paths: [path.slice(0, HASH_LENGTH)], dry_run });
     if (reply.absent.length > 0) throw new Error("the cache no longer has this path");
-    if (reply.pinned.length > 0) throw new Error(`${reply.caveats?.[0].text}; unpin it first`);
+    const remedy = about.admin ? "unpin it first" : "ask the person who runs this node to unpin it";
+    if (reply.pinned.length > 0) throw new Error(`${reply.caveats?.at(-1)?.text}; ${remedy}`);
     return reply;
   };
   const effects = async () => {
@@ -130,8 +131,9 @@ function deletion(cache, path) {
     ];
   };
   return dangerous("Delete", path, effects, async () => {
-    conclude("Deleted", await remove(false));
+    const reply = await remove(false);
     location.hash = "paths";
+    conclude(`Deleted ${path}`, reply);
   });
 }
 
@@ -150,8 +152,7 @@ function details(cache, path) {
   // The form stands outside the region, so that an update keeps what was typed.
   const pinning = Object.assign(pinForm(cache, path, proposal, reload), { hidden: true });
   const below = h("div");
-  /** @type {ReturnType<typeof live>} */
-  const region = live(5, async () => {
+  const load = async () => {
     const { store_dir, rights } = findCache(cache);
     const report = await call("GET caches/*/paths/*", [cache, hash]);
     const isCached = !report.from_nix_store;
@@ -169,7 +170,13 @@ function details(cache, path) {
       isCached && lifetime(cache, report),
       about.admin && report.pins.length > 0 && pinTable(cache, report.pins, reload),
     ];
-  });
+  };
+  /** @type {ReturnType<typeof live>} */
+  const region = live(5, () => load().catch((error) => {
+    pinning.hidden = true;
+    update(below);
+    throw error;
+  }));
   return [title(name), region, pinning, below];
 }
 

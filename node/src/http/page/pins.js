@@ -23,7 +23,7 @@ export function pinTable(cache, pins, reload) {
   };
   /** @param {string} pin */
   const unpin = async (pin) => {
-    conclude("Unpinned", await call("DELETE caches/*/pins/*", [cache, pin]));
+    conclude(`Removed the pin ${pin}`, await call("DELETE caches/*/pins/*", [cache, pin]));
     await reload();
   };
   return card("Pins", table(pins.map((pin) => ({ Pin: pin, Action: dangerous("Unpin", pin, () => effects(pin), () => unpin(pin)) })), ""));
@@ -35,18 +35,21 @@ export function pinForm(cache, path, proposal, reload) {
   const submit = async () => {
     const pin = name.value.trim();
     const set = async () => {
-      conclude("Pinned", await call("PUT caches/*/pins/*", [cache, pin], { path }));
+      conclude(`Pinned ${path} as ${pin}`, await call("PUT caches/*/pins/*", [cache, pin], { path }));
       await reload();
     };
-    const all = await revisions(cache, pin);
-    if (all.length === 0) return set();
-    const dropped = all.map(({ path }) => path).filter((other) => other !== path).slice(all[0].keep - 1);
-    ask("Move", `the pin ${pin}`, [
-      h("p", {}, `A pin of this name exists, and names ${all[0].path}.`),
-      all[0].published && h("p", {}, `Its published URL will name this path instead: ${pinUrl(cache, pin)}`),
-      dropped.length > 0 && h("p", {}, "It will no longer protect these paths and their closures:"),
-      bullets(dropped),
-    ], set);
+    const effects = async () => {
+      const all = await revisions(cache, pin);
+      if (all.length === 0) return [h("p", {}, "No pin has this name any more.")];
+      const dropped = all.map(({ path }) => path).filter((other) => other !== path).slice(all[0].keep - 1);
+      return [
+        h("p", {}, `A pin of this name exists, and names ${all[0].path}.`),
+        all[0].published && h("p", {}, `Its published URL will name this path instead: ${pinUrl(cache, pin)}`),
+        dropped.length > 0 && h("p", {}, "It will no longer protect these paths and their closures:"),
+        bullets(dropped),
+      ];
+    };
+    return (await revisions(cache, pin)).length === 0 ? set() : ask("Move", `the pin ${pin}`, effects, set);
   };
   return card("Pins", note("A pin protects this path and its closure from removal."), form([field("Name of the pin", name)], "Pin", submit));
 }

@@ -86,6 +86,7 @@ function pushing(caches) {
   return card("Push your builds",
     prose(isDirect
       ? `\`${command("status")}\` tells whether this machine's builds are safely copied to others. To push a result by hand:`
+      : writable.length > 0 ? "Your token may push. Put it in the place of TOKEN:"
       : "Ask the person who runs this node for a token. Then:"),
     names.length > 1 && field("Cache", cache),
     panel);

@@ -11,19 +11,20 @@ const CHOICES = [{ r: 1 }, { r: 1, w: 1 }, { r: 1, w: 1, d: 1 }];
 /** @param {Rights} rights */
 const inWords = (rights) => Object.keys(rights).map((right) => RIGHTS[right]).join(", ");
 
-/** @param {() => Promise<void>} reload */
-function issuing(reload) {
+/** @param {HTMLElement} result @param {() => Promise<void>} reload */
+function issuing(result, reload) {
   const subject = h("input", { required: "" });
   const [cache, rights] = [liveSelect(() => about.caches.map(({ name }) => name)), select(CHOICES.map(inWords))];
   const days = h("input", { type: "number", min: "1", max: "36500", value: "90", required: "" });
-  const result = h("div", { role: "status" });
   const issue = async () => {
-    const { token } = await call("POST tokens", [], {
+    const reply = await call("POST tokens", [], {
       subject: subject.value.trim(),
       validity_seconds: days.valueAsNumber * 86400,
       caches: { [cache.value]: CHOICES[rights.selectedIndex] },
     });
-    update(result, prose("Copy it now: it is not shown again."), snippet(token));
+    update(result, prose("Copy it now: it is not shown again."), snippet(reply.token));
+    result.dataset.token = reply.id;
+    if (reply.caveats) conclude(`Issued the token of ${reply.subject}`, reply);
     await reload();
   };
   const fields = [field("Person or job", subject), field("Cache", cache), field("Rights", rights), field("Days", days)];
@@ -31,19 +32,24 @@ function issuing(reload) {
 }
 
 export function tokens() {
+  const issued = h("div", { role: "status" });
   /** @param {Token} token */
-  const revoke = async ({ id }) => {
-    conclude("Revoked", await call("POST tokens/revoke", [], { id }));
+  const revoke = async ({ id, subject }) => {
+    conclude(`Revoked the token of ${subject}`, await call("POST tokens/revoke", [], { id }));
     await list.reload();
   };
   /** @param {Token} token */
   const row = (token) => ({
-    For: h("span", {}, token.subject, " ", h("code", { class: "soft" }, token.id.slice(0, 7))),
+    For: h("span", {}, token.subject, " ", h("code", { class: "soft" }, token.id)),
     Rights: Object.entries(token.caches).map(([cache, rights]) => `${cache}: ${inWords(rights)}`).join("; "),
     "Valid until": token.revoked_at ? "revoked" : date(token.expires_at),
     Action: !token.revoked_at && dangerous("Revoke", `the token of ${token.subject} (${token.id.slice(0, 7)})`,
       () => [note("It stops working for good, here and on each member that learns of this.")], () => revoke(token)),
   });
-  const list = live(5, async () => [table((await call("GET tokens")).map(row), "This node has issued no token.")]);
-  return [title("Tokens"), issuing(list.reload), card("Issued by this node", list)];
+  const list = live(5, async () => {
+    const all = await call("GET tokens");
+    if (all.some(({ id, revoked_at }) => revoked_at && id === issued.dataset.token)) update(issued);
+    return [table(all.map(row), "This node has issued no token.")];
+  });
+  return [title("Tokens"), issuing(issued, list.reload), card("Issued by this node", list)];
 }

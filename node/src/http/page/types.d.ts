@@ -111,6 +111,7 @@ interface Peer {
   admin: boolean;
   pending?: boolean;
   is_self?: boolean;
+  temporary?: boolean;
   shares_store?: boolean;
   keeps_all?: boolean;
   paused?: boolean;
@@ -153,7 +154,7 @@ interface Answers {
   "POST advice/install": string;
   "GET cluster/tickets": { id: string; uses_left?: number; role: string; read: string[]; write: string[]; expires: number; withdrawn: boolean }[];
   "GET tokens": Token[];
-  "POST tokens": { token: string };
+  "POST tokens": Token & Caveats & { token: string };
   "POST tokens/revoke": Outcome;
   "GET caches/*/search?q=*&after=*": { paths: SizedPath[]; next: string | null };
   "GET caches/*/paths/*": PathReport;

@@ -28,7 +28,8 @@ export const date = (unixSeconds) =>
 /** @param {unknown} error */
 export function sentence(error) {
   const text = error instanceof Error ? error.message : String(error);
-  return `${text.charAt(0).toUpperCase()}${text.slice(1)}${text.endsWith(":") ? "" : "."}`;
+  // A hash or a file name keeps its spelling.
+  return `${text.replace(/^[a-z](?=[a-z]*[ ,:])/, (letter) => letter.toUpperCase())}${text.endsWith(":") ? "" : "."}`;
 }
 
 /** A command for this node, as it is typed on the node's machine. @param {string} words */

@@ -186,7 +186,7 @@ fn a_visitor_sets_nix_up_and_an_admin_runs_the_cluster() {
         true
     );
     press(["Revoke", "Yes"]);
-    browser.wait_for_text("revoked");
+    assert!(!browser.wait_for_text("revoked").contains("Copy it now"));
 
     press(["Sign out", "Sign in"]);
     // A health check from before the sign-in is answered after it.

@@ -73,6 +73,10 @@ fn changing_a_pin_first_names_the_revisions_and_the_url_that_go() {
     let text = browser.wait_for_text(&format!("{} (current)", base_name(&current)));
     assert!(text.contains("/main/pins/app"), "{text}");
     assert_eq!(node.get("/main/pins/app").text().trim(), current);
+    node.run_ok(&["pin", "add", "main", "app", &other, "--keep=3"]);
+    browser.press("Yes");
+    browser.wait_for_text(&format!("{} (current)", base_name(&other)));
+    assert_eq!(node.get("/main/pins/app").text().trim(), other);
     browser.press("Yes");
     browser.wait_for_text("A pin protects");
     assert_eq!(node.get("/main/pins/app").status, 404);
