@@ -20,6 +20,9 @@ pub(crate) fn show_left(ui: &Ui, name: &str, reply: &LeaveReply) {
             count(reply.handed_off, "NAR")
         ));
     }
+    if reply.unheard {
+        ui.warn("no other member was reached: they count this node as a member until an administrator revokes it");
+    }
     if reply.only_here > 0 {
         ui.warn(format_args!(
             "{} on no other member that is connected: not available to the cluster now",

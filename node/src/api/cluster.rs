@@ -241,6 +241,9 @@ pub struct LeaveReply {
     /// If `only_here` is not 0: the names of the connected members with `mesh.copies = "own"`, which take no copies.
     #[serde(default, skip_serializing_if = "is_default")]
     pub take_no_copies: Vec<String>,
+    /// Whether there are other members, and none of them was reached to learn of the departure.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub unheard: bool,
 }
 
 /// The cluster, as this node sees it.

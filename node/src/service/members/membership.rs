@@ -94,6 +94,9 @@ pub(crate) async fn leave(
     let untaken = hand_over_attachments(&cluster.copier, attached, &cluster.exchange).await?;
     let logs = untaken.iter().filter(|key| key.starts_with(LOGS)).count();
     let reply = LeaveReply {
+        unheard: !request.hand_over_only
+            && is_relied_on(&cluster).await
+            && cluster.is_log_undelivered().await,
         take_no_copies,
         logs_only_here: logs as u64,
         realisations_only_here: (untaken.len() - logs) as u64,
