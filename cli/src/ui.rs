@@ -8,6 +8,7 @@ use std::fmt::Display;
 use std::io::{self, BufRead, IsTerminal, Write};
 use std::ops::Range;
 use std::sync::Arc;
+use std::time::Duration;
 
 use attic_node_core::api::RevocationEvidence;
 use attic_node_core::api::command_hints::{NodeLocation, ShellContext};
