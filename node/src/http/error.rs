@@ -72,6 +72,11 @@ pub(crate) fn not_found() -> Response<Body> {
     response
 }
 
+/// Nix would remember a 404. After a 503 it repeats its request, and may then reach this node's next process.
+pub(super) fn node_stops() -> Response<Body> {
+    Failure::new(ErrorKind::Busy, "the node is stopping").into_text()
+}
+
 #[cfg(test)]
 mod tests {
     use crate::sys::file::FileError;

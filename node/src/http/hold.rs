@@ -7,19 +7,15 @@ use std::time::Duration;
 
 use attic_store::{NarHash, StorePathHash};
 use bytes::Bytes;
-use hyper::Response;
 use hyper::http::request::Parts;
 use tokio::time::sleep;
 
-use crate::api::ErrorKind;
-use crate::api::failure::Failure;
 use crate::caches::Cache;
 use crate::cluster::exchange::bucket::BUCKET;
 use crate::fetch::download::error::DownloadError;
 use crate::fetch::download::progress::ProgressClock;
 use crate::fetch::resolve::delivery::RemoteNarReader;
 use crate::fetch::resolve::hold::{HeldRequest, REPORT_AFTER, RETRY_EVERY};
-use crate::http::body::Body;
 use crate::http::connection::ConnectionActivity;
 use crate::http::state::HttpServer;
 use crate::metrics::Origin;
@@ -130,11 +126,6 @@ pub(super) fn prefers_no_wait(head: &Parts) -> bool {
     head.headers
         .get("prefer")
         .is_some_and(|value| value == "wait=0")
-}
-
-/// Nix would remember a 404. After a 503 it repeats its request, and may then reach this node's next process.
-pub(super) fn node_stops() -> Response<Body> {
-    Failure::new(ErrorKind::Busy, "the node is stopping").into_text()
 }
 
 /// An ordinary request is answered within this time, even if its client has closed its sending side or the node stops.
