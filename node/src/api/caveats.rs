@@ -1,4 +1,5 @@
-//! What an operation could not do, and what the operator still has to do, for both the command line and the web page.
+//! A *caveat* says what an operation could not do, or what the operator still has to do. The command line and the web
+//! page show the same ones.
 //!
 //! The page gets the lines with the reply, with their commands written for the node's machine. If the reply has the
 //! facts too, the command line calls its `caveats` method instead, so that the commands fit the user's own shell.

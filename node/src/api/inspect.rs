@@ -55,7 +55,7 @@ pub struct NodeSummary {
     pub problems: Vec<Problem>,
 }
 
-/// What the web page needs to print commands for the node's machine.
+/// The options and paths with which the web page prints commands for the node's machine.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct MachineShell {
     /// The options that select this node, each after a space.

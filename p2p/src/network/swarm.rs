@@ -73,7 +73,7 @@ pub(crate) struct SwarmTask<'a> {
     state: &'a mut PersistentNetworkState,
     peers: BTreeMap<NodeId, PeerConnections>,
     listen_addresses: Vec<Multiaddr>,
-    /// Those of the listen addresses that identify sends to peers.
+    /// The listen addresses that identify sends to peers.
     advertised_addresses: Vec<Multiaddr>,
     /// Keeps a lasting failure to listen from being logged at every tick.
     has_listen_error: bool,
