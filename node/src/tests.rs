@@ -36,6 +36,7 @@ mod losses;
 mod member;
 mod misses;
 mod names;
+mod outdated;
 mod own_builds;
 mod parsers;
 mod pass_through;

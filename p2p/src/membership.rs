@@ -46,7 +46,6 @@ pub mod gate;
 pub mod genesis;
 pub mod hello;
 pub mod invite;
-pub mod legacy_nodes; // Decides whether older programs are still admitted.
 pub mod newcomer; // Is the gate of a node that is still joining.
 pub(crate) mod refusal;
 pub mod revocation;

@@ -275,12 +275,12 @@ fn problem_notes(peer: &PeerView) -> Vec<String> {
     if peer.quarantined {
         return vec![FORKED_NOTE.to_owned()];
     }
+    if peer.needs_upgrade {
+        return vec!["is refused, as its version is older than 0.9.0: upgrade it".to_owned()];
+    }
     let mut notes = Vec::new();
     if peer.pending {
         notes.push("has not taken up its new rights".to_owned());
-    }
-    if peer.needs_upgrade {
-        notes.push("needs an upgrade to carry paths through a relay".to_owned());
     }
     notes.extend(match &peer.state {
         PeerState::Connected if peer.log_too_long => {

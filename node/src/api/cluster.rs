@@ -500,7 +500,7 @@ pub struct PeerView {
     /// The name of that member, or else its id.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub via_name: Option<String>,
-    /// Whether it is relayed, and too old to exchange paths that way.
+    /// Whether it runs a version before 0.9.0, and is therefore refused.
     #[serde(default, skip_serializing_if = "is_default")]
     pub needs_upgrade: bool,
     pub role: Role,

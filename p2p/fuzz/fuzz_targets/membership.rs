@@ -93,7 +93,7 @@ fn view() -> GateView {
         departed: Default::default(),
         forgotten: Default::default(),
         tickets: Default::default(),
-        legacy_nodes: Default::default(),
+        outdated: Default::default(),
     }
 }
 

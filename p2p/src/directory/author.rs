@@ -161,10 +161,6 @@ pub(crate) struct DerivedState {
     pub(crate) sealed_caches: BTreeSet<CacheId>,
     /// Whether the key for any sealed record is missing.
     pub(crate) has_undecrypted: bool,
-    /// Whether one of the author's removals names a record of a CI job whose log was dropped.
-    pub(crate) names_dropped_log: bool,
-    /// The logs on which the author's checkpoint depends.
-    pub(crate) dependencies: BTreeSet<NodeId>,
     /// When the node left, unless it has published a certificate since.
     pub(crate) left_at: Option<UnixTime>,
     /// Where the author can be dialed. It is boxed, since most authors have none.

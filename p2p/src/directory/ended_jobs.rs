@@ -17,14 +17,15 @@ use crate::membership::certificate::{CertIssuer, Certificate};
 use crate::membership::gate::RENEWAL_GRACE;
 use crate::membership::time::UnixTime;
 use crate::record::{
-    Attachment, MemberAbilities, OriginalPush, PathRecord, PathRemovalRecord, Record,
-    RemovalReason, TombstoneRecord, TouchRecord,
+    Attachment, OriginalPush, PathRecord, PathRemovalRecord, Record, RemovalReason,
+    TombstoneRecord, TouchRecord,
 };
 
 impl Directory {
     /// The CI jobs and former members that will write no more and whose logs this node has completely, oldest first.
     ///
-    /// **Errors**: returns a member whose older program would wait for ever for a dropped log.
+    /// **Errors**: returns a member that may run a program before 0.9.0. Although it is refused, it may have the
+    /// bucket's key, and would then restore dropped logs and serve removed paths.
     pub fn ended_jobs(&self, now: UnixTime) -> Result<Vec<NodeId>, NodeId> {
         // CI jobs are not awaited, nor are members that are away longer than tombstones last.
         let oldest_heartbeat = self
@@ -35,21 +36,16 @@ impl Directory {
             })
             .map(|presence| presence.at)
             .min();
-        // Unlike a CI job, a former member may return with its id. An older program would admit it with a dropped log.
-        let includes_members = self
-            .node_without(MemberAbilities::REFUSES_FORGOTTEN, now)
-            .is_none();
         let mut jobs: Vec<_> = self
             .members()
-            .filter(|job| includes_members || self.is_temporary(job.node))
             .filter(|job| self.has_ended(job, oldest_heartbeat, now))
             // A keeper's log has the certificate that verifies its journal. Changed rights are bound to the id.
             .filter(|job| !self.was_ever_keeper(job.node) && self.rights(job.node).is_none())
             .collect();
         if !jobs.is_empty()
-            && let Some(older) = self.node_without(MemberAbilities::FORGETS_JOBS, now)
+            && let Some(outdated) = self.find_outdated_member(now)
         {
-            return Err(older);
+            return Err(outdated);
         }
         jobs.sort_by_key(|job| job.issued_at);
         Ok(jobs.into_iter().map(|job| job.node).collect())
@@ -73,20 +69,18 @@ impl Directory {
         now > end.plus(LOG_GRACE_PERIOD) && (!needs_heartbeats || oldest_heartbeat > Some(end))
     }
 
-    /// A member whose program lacks `ability`. A recent CI job counts too, since the next will run the same program.
-    fn node_without(&self, ability: MemberAbilities, now: UnixTime) -> Option<NodeId> {
-        let older = self.members().find(|member| {
-            let may_return = if self.is_temporary(member.node) {
-                now <= member.not_after
-            } else {
-                // A certificate from the cluster key admits its node for good; another, while it can be renewed.
-                self.is_current(member.node)
-                    && (member.issuer == CertIssuer::Cluster
-                        || now <= member.not_after.plus(RENEWAL_GRACE))
-            };
-            may_return && !self.has_ability(member.node, ability)
-        });
-        older.map(|member| member.node)
+    /// A member, other than a CI job, that may return and has not written a heartbeat with 0.9.0 or later.
+    fn find_outdated_member(&self, now: UnixTime) -> Option<NodeId> {
+        self.current_members()
+            // A certificate from the cluster key admits its node for good; another, while it can be renewed.
+            .filter(|member| {
+                member.issuer == CertIssuer::Cluster || now <= member.not_after.plus(RENEWAL_GRACE)
+            })
+            .map(|member| member.node)
+            .find(|node| {
+                self.presence(*node)
+                    .is_none_or(|presence| presence.is_outdated() && !presence.is_temporary)
+            })
     }
 
     /// Adds to `repeats` the live records of `job` that are missing from the log of `heir`. Returns true if none is

@@ -370,11 +370,7 @@ impl Directory {
                     self.fold_fork(proof, Some(author));
                 }
             }
-            Record::DependsOn(logs) => {
-                let dependencies = &mut self.derived(author)?.dependencies;
-                let free = DEPENDENCIES_MAX - dependencies.len();
-                dependencies.extend(logs.iter().map(|log| log.node).take(free));
-            }
+            Record::DependsOn(_) => {}
             Record::Remove(_) | Record::Unpin(_) | Record::Sealed(_) | Record::Unknown { .. } => {
                 return None;
             }
@@ -500,7 +496,6 @@ impl Directory {
     ) {
         for dot in dots {
             if self.is_forgotten(dot.node) {
-                self.mark_names_dropped_log(by);
                 continue;
             }
             let location = match RecordPosition::of(dot) {
@@ -817,5 +812,3 @@ const CACHES_PER_AUTHOR_MAX: usize = 1024;
 const FORKS_MAX: usize = 1 << 16;
 
 const UNCARRIED_MAX: usize = 256;
-/// The most dependencies that are remembered of one log. Further ones only escape [`Directory::legacy_node_policy`].
-const DEPENDENCIES_MAX: usize = 1024;

@@ -33,7 +33,7 @@ impl Directory {
         tags.into_iter().map(VersionTag).collect()
     }
 
-    /// The latest heartbeat of a member. `None` if it runs an older program without promises.
+    /// The latest heartbeat of a member. `None` in a new member's first moment, and for a log of 0.2.0 or older.
     pub fn presence(&self, node: NodeId) -> Option<MemberPresence> {
         self.author(node)?.derived.presence
     }

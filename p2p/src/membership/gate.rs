@@ -6,7 +6,7 @@
 //!
 //! **Expiry.** A certificate by the cluster key admits its node until that node leaves or is revoked, so a cluster
 //! keeps working without an administrator. One from an open ticket expires, unless an issuer renews it within
-//! [`RENEWAL_GRACE`]. Older versions let all certificates expire.
+//! [`RENEWAL_GRACE`].
 //!
 //! **Renewal.** A member that dials an issuer after two thirds of its certificate's lifetime, or with less than its
 //! rights allow, gets a new certificate in the reply. [`check_renewal`] applies the same rules to a connected member.
@@ -14,6 +14,9 @@
 //! **No downgrades.** Anyone with an open ticket can issue certificates for other nodes, with fewer rights or a sealing
 //! key of their choice. A node therefore adopts a certificate only if the cluster or an issuer signed it for exactly
 //! this node's keys.
+//!
+//! **Outdated programs.** Programs before 0.9.0 are refused. Those from 0.3.0 on send the same messages as 0.9.0, so
+//! only their heartbeats tell them apart, and such a newcomer is admitted until its first heartbeat has arrived.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -23,17 +26,17 @@ use futures::future::BoxFuture;
 use serde::de::DeserializeOwned;
 
 use crate::ids::NodeId;
+use crate::membership::VERSION;
 use crate::membership::address::NodeAddress;
 use crate::membership::certificate::{
     CertIssuer, Certificate, CertificateSubject, DelegatedKeyUsage,
 };
 use crate::membership::genesis::ClusterGenesis;
 use crate::membership::hello::{
-    AdmittedReply, Credential, Hello, HelloReply, JoinCredential, has_ability_mark,
-    with_ability_mark,
+    AdmittedReply, Credential, Hello, HelloReply, JoinCredential, has_both_marks, has_first_mark,
+    with_marks,
 };
 use crate::membership::invite::InviteKey;
-use crate::membership::legacy_nodes::LegacyNodePolicy;
 use crate::membership::refusal::AdmissionRefusal;
 use crate::membership::revocation::{Revocation, RevocationSet, RevocationSubject};
 use crate::membership::rights::MemberRights;
@@ -67,8 +70,8 @@ pub struct GateView {
     pub forgotten: BTreeSet<NodeId>,
     /// The members whose certificate is from an open ticket, each with the key of that ticket.
     pub tickets: BTreeMap<NodeId, NodeId>,
-    /// Whether, and in which roles, releases are admitted that cannot drop the logs of ended CI jobs.
-    pub legacy_nodes: LegacyNodePolicy,
+    /// The current members whose latest heartbeat is from a program before 0.9.0.
+    pub outdated: BTreeSet<NodeId>,
 }
 
 impl GateView {
@@ -354,13 +357,22 @@ impl<S: GateBackend> MemberGate<S> {
         MemberGate { state }
     }
 
-    /// Applies `legacy_nodes` only to older releases. Newer ones append an ability mark to their message of type `T`.
-    fn legacy_policy_for<T: DeserializeOwned>(&self, message: &[u8]) -> LegacyNodePolicy {
-        if has_ability_mark::<T>(message) {
-            LegacyNodePolicy::Admitted
+    /// Refuses the sender of a message of type `T` if it runs a program before 0.9.0.
+    fn check_program<T: DeserializeOwned>(
+        &self,
+        remote: NodeId,
+        message: &[u8],
+    ) -> Result<(), AdmissionRefusal> {
+        // A member that was upgraded must get in to deliver its new heartbeat.
+        let is_supported = if self.state.view().outdated.contains(&remote) {
+            has_both_marks::<T>(message)
         } else {
-            self.state.view().legacy_nodes
+            has_first_mark::<T>(message)
+        };
+        if !is_supported {
+            return Err(AdmissionRefusal::Outdated);
         }
+        Ok(())
     }
 
     /// The listener's side: checks `hello`, issues a certificate if one is due, and adds revocations that may be new.
@@ -368,7 +380,6 @@ impl<S: GateBackend> MemberGate<S> {
         &self,
         remote: NodeId,
         hello: &Hello,
-        policy: LegacyNodePolicy,
     ) -> Result<AdmittedReply, AdmissionRefusal> {
         let view = self.state.view();
         let LocalMembership::Member(certificate) = &view.membership else {
@@ -389,7 +400,6 @@ impl<S: GateBackend> MemberGate<S> {
             }
         };
         if let Some(latest) = granted.as_ref().or(shown) {
-            policy.check(latest.value().role)?;
             self.state.record_peer(latest.value());
         }
         let revocations = if hello.revocations_digest == view.revocations.digest() {
@@ -414,14 +424,8 @@ impl<S: GateBackend> MemberGate<S> {
         found.cloned()
     }
 
-    fn accept_reply(
-        &self,
-        remote: NodeId,
-        reply: HelloReply,
-        policy: LegacyNodePolicy,
-    ) -> Result<(), AdmissionRefusal> {
+    fn accept_reply(&self, remote: NodeId, reply: HelloReply) -> Result<(), AdmissionRefusal> {
         let accepted = check_reply(&self.state.view(), self.state.now(), remote, reply)?;
-        policy.check(accepted.certificate.value().role)?;
         self.state.record_peer(accepted.certificate.value());
         if !accepted.revocations.is_empty() {
             self.state.add_revocations(accepted.revocations);
@@ -448,15 +452,17 @@ impl<S: GateBackend> AdmissionGate for MemberGate<S> {
             credential,
             revocations_digest: view.revocations.digest(),
         };
-        with_ability_mark(hello.encode())
+        with_marks(hello.encode())
     }
 
     fn respond(&self, remote: NodeId, hello: &[u8]) -> BoxFuture<'_, GateResponse> {
-        let policy = self.legacy_policy_for::<Hello>(hello);
-        let hello = Hello::decode(hello);
+        let hello = Hello::decode(hello).and_then(|decoded| {
+            self.check_program::<Hello>(remote, hello)?;
+            Ok(decoded)
+        });
         Box::pin(async move {
             let admitted = match &hello {
-                Ok(hello) => self.admit(remote, hello, policy).await,
+                Ok(hello) => self.admit(remote, hello).await,
                 Err(refusal) => Err(refusal.clone()),
             };
             let proof = match (&admitted, &hello) {
@@ -468,9 +474,13 @@ impl<S: GateBackend> AdmissionGate for MemberGate<S> {
             let admit = admitted.is_ok();
             let reply = match (admitted, proof) {
                 (Ok(admission), _) => {
-                    with_ability_mark(HelloReply::Admitted(Box::new(admission)).encode())
+                    with_marks(HelloReply::Admitted(Box::new(admission)).encode())
                 }
                 (Err(_), Some(revocation)) => HelloReply::encode_revoked(&revocation),
+                // Of the refusals that an outdated program can decode, only this one speaks of an update.
+                (Err(AdmissionRefusal::Outdated), None) => {
+                    HelloReply::Refused(AdmissionRefusal::VersionTooNew { known: VERSION }).encode()
+                }
                 (Err(refusal), None) => HelloReply::Refused(refusal).encode(),
             };
             GateResponse { reply, admit }
@@ -483,8 +493,12 @@ impl<S: GateBackend> AdmissionGate for MemberGate<S> {
             Ok(HelloReply::Refused(_)) => RefusingSide::Listener,
             Ok(HelloReply::Admitted(_)) | Err(_) => RefusingSide::Us,
         };
-        let policy = self.legacy_policy_for::<HelloReply>(reply);
-        let accepted = decoded.and_then(|decoded| self.accept_reply(remote, decoded, policy));
+        let accepted = decoded.and_then(|decoded| {
+            if matches!(decoded, HelloReply::Admitted(_)) {
+                self.check_program::<HelloReply>(remote, reply)?;
+            }
+            self.accept_reply(remote, decoded)
+        });
         accepted.map_err(|refusal| {
             // A valid revocation attached to a refusal counts, regardless of the sender.
             if let Some(revocation) = HelloReply::appended_revocation(reply)

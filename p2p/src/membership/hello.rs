@@ -125,7 +125,6 @@ impl HelloReply {
     }
 
     /// Encodes [`AdmissionRefusal::Revoked`] followed by the revocation, so that the dialer can verify it.
-    /// Older versions ignore the trailing bytes.
     pub fn encode_revoked(revocation: &Signed<Revocation>) -> Vec<u8> {
         encode(&(Self::Refused(AdmissionRefusal::Revoked), revocation))
     }
@@ -142,16 +141,20 @@ impl HelloReply {
     }
 }
 
-/// Appends a mark that says that this program can drop the logs of ended CI jobs, which some clusters require. A node
-/// normally publishes its abilities in its own log, but a newcomer has not written one yet.
-pub(super) fn with_ability_mark(mut message: Vec<u8>) -> Vec<u8> {
-    message.extend(FORGETS_JOBS);
+/// Appends the marks by which a peer recognises a supported program before it has read the sender's log.
+pub(super) fn with_marks(mut message: Vec<u8>) -> Vec<u8> {
+    message.extend(MARKS.as_flattened());
     message
 }
 
-/// Whether a message of type `T` has the mark of [`with_ability_mark`].
-pub(super) fn has_ability_mark<T: for<'de> Deserialize<'de>>(bytes: &[u8]) -> bool {
-    decode::<(T, [u8; FORGETS_JOBS.len()])>(bytes).is_ok_and(|(_, mark)| mark == FORGETS_JOBS)
+/// Whether a message of type `T` has the mark that programs send since 0.3.0.
+pub(super) fn has_first_mark<T: for<'de> Deserialize<'de>>(bytes: &[u8]) -> bool {
+    decode::<(T, ProgramMark)>(bytes).is_ok_and(|(_, mark)| mark == MARKS[0])
+}
+
+/// Whether a message of type `T` has both marks, as it does since 0.10.0.
+pub(super) fn has_both_marks<T: for<'de> Deserialize<'de>>(bytes: &[u8]) -> bool {
+    decode::<(T, [ProgramMark; 2])>(bytes).is_ok_and(|(_, marks)| marks == MARKS)
 }
 
 fn encode<T: Serialize>(message: &T) -> Vec<u8> {
@@ -172,8 +175,10 @@ fn decode<T: for<'de> Deserialize<'de>>(bytes: &[u8]) -> Result<T, AdmissionRefu
     Ok(message)
 }
 
-/// The bytes that [`with_ability_mark`] appends.
-const FORGETS_JOBS: [u8; 6] = *b"jobs/1";
+type ProgramMark = [u8; 6];
+
+/// The bytes that [`with_marks`] appends. 0.9.0 requires the first mark, and ignores the second.
+const MARKS: [ProgramMark; 2] = [*b"jobs/1", *b"base/1"];
 
 /// The longest admission fits into one message. A signed statement adds 3 bytes of length and a 64-byte signature.
 const _: () = {
@@ -182,7 +187,7 @@ const _: () = {
     }
     let certificates = 2 * signed(Certificate::LEN_MAX);
     let revocations = AdmittedReply::REVOCATIONS_MAX * signed(Revocation::LEN_MAX);
-    let framing = 8 + FORGETS_JOBS.len();
+    let framing = 8 + size_of::<[ProgramMark; 2]>();
     assert!(framing + certificates + revocations <= GATE_MESSAGE_LEN_MAX);
 };
 

@@ -2,7 +2,7 @@
 //!
 //! A newcomer dials as a member does. If it is dialed, it checks the dialer's certificate against the ticket's cluster,
 //! and replies [`AdmissionRefusal::NotJoined`]. The two then swap roles, so the ticket goes through the usual checks,
-//! and only a member sees its proof. An older member treats the reply as a refusal.
+//! and only a member sees its proof.
 
 use futures::future::{BoxFuture, ready};
 

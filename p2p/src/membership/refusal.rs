@@ -64,6 +64,9 @@ pub enum AdmissionRefusal {
     /// The message cannot be read, or breaks the rules.
     #[error("membership message is malformed")]
     Malformed,
+    /// The peer's program is no longer supported. Such a program cannot decode this, so it is never sent.
+    #[error("its version is older than 0.9.0: upgrade that node")]
+    Outdated,
 }
 
 impl AdmissionRefusal {

@@ -29,7 +29,12 @@ impl MemberPresence {
         *other == Self { at, ..*self }
     }
 
-    /// Fields are encoded by position. Trailing ones that have their default are left out, as older versions did.
+    /// Whether a program before 0.9.0 wrote it.
+    pub fn is_outdated(&self) -> bool {
+        !self.abilities.contains(MemberAbilities::CURRENT)
+    }
+
+    /// Fields are encoded by position. Trailing ones that have their default are left out.
     pub(crate) fn encode(&self) -> Vec<u8> {
         let encoded = postcard::to_stdvec(&(self.at, self.is_temporary)).expect("plain data");
         let offer = (self.abilities, self.policy);

@@ -17,7 +17,6 @@ use attic_p2p::membership::hello::{
     AdmissionRefusal, AdmittedReply, Credential, Hello, HelloReply, JoinCredential,
 };
 use attic_p2p::membership::invite::{Invite, InviteKey, InviteTable, InviteTerms};
-use attic_p2p::membership::legacy_nodes::LegacyNodePolicy;
 use attic_p2p::membership::newcomer::NewcomerGate;
 use attic_p2p::membership::revocation::{Revocation, RevocationSet, RevocationSubject};
 use attic_p2p::membership::rights::MemberRights;
@@ -124,7 +123,7 @@ impl SharedNode {
             departed: Default::default(),
             forgotten: Default::default(),
             tickets: Default::default(),
-            legacy_nodes: Default::default(),
+            outdated: Default::default(),
         };
         SharedNode(Arc::new(Mutex::new(NodeState {
             now: NOW,
@@ -264,9 +263,15 @@ fn handshake(dialer: &SharedNode, listener: &SharedNode) -> Result<(), Admission
     Err(reported)
 }
 
+/// The message as 0.3.0 to 0.9.0 send it.
+fn marked(mut message: Vec<u8>) -> Vec<u8> {
+    message.extend(b"jobs/1");
+    message
+}
+
 /// The response of `listener` to this hello from `remote`.
 fn reply_of(listener: &SharedNode, remote: u8, hello: &Hello) -> Result<(), AdmissionRefusal> {
-    let response = gate_response(listener, node(remote), &hello.encode());
+    let response = gate_response(listener, node(remote), &marked(hello.encode()));
     let reply = HelloReply::decode(&response.reply).unwrap();
     assert_eq!(response.admit, matches!(reply, HelloReply::Admitted(_)));
     match reply {
@@ -752,7 +757,7 @@ fn accepts(
         granted,
         revocations,
     };
-    let reply = HelloReply::Admitted(Box::new(admission)).encode();
+    let reply = marked(HelloReply::Admitted(Box::new(admission)).encode());
     let gate = MemberGate::new(dialer.clone());
     gate.accept(node(MEMBER), &reply).is_ok()
 }
@@ -806,40 +811,60 @@ fn forged_revocations_end_the_connection_and_are_not_stored() {
 }
 
 #[test]
-fn an_older_program_is_refused_only_if_it_cannot_follow_the_logs() {
-    for (rule, role, is_admitted) in [
-        (LegacyNodePolicy::Admitted, Role::Keeper, true),
-        (LegacyNodePolicy::NotAsKeepers, Role::Member, true),
-        (LegacyNodePolicy::NotAsKeepers, Role::Keeper, false),
-        (LegacyNodePolicy::Refused, Role::Member, false),
+fn a_peer_is_refused_if_its_marks_or_its_heartbeat_show_an_outdated_program() {
+    let certificate = by_cluster(certificate_subject(NEWCOMER), NOW);
+    let hello = hello_with_certificate(certificate.clone()).encode();
+    let reply = HelloReply::Admitted(Box::new(AdmittedReply {
+        certificate,
+        granted: None,
+        revocations: Vec::new(),
+    }));
+    for (marks, has_outdated_heartbeat, is_admitted) in [
+        ("", false, false),
+        ("", true, false),
+        ("jobs/1", false, true),
+        ("jobs/1", true, false),
+        ("jobs/1 and notes", true, false),
+        ("jobs/1base/1", false, true),
+        ("jobs/1base/1", true, true),
     ] {
         let member = SharedNode::member(MEMBER);
-        member.lock().view.legacy_nodes = rule;
-        let certificate = by_cluster(
-            CertificateSubject {
-                role,
-                ..certificate_subject(NEWCOMER)
-            },
-            NOW,
-        );
-        let current = SharedNode::new(NEWCOMER, LocalMembership::Member(certificate.clone()));
-        assert_eq!(handshake(&current, &member), Ok(()));
-        assert_eq!(handshake(&member, &current), Ok(()));
+        if has_outdated_heartbeat {
+            member.lock().view.outdated.insert(node(NEWCOMER));
+        }
+        let row = format!("{marks:?}, {has_outdated_heartbeat}");
+        let hello = [&hello[..], marks.as_bytes()].concat();
+        let response = gate_response(&member, node(NEWCOMER), &hello);
+        assert_eq!(response.admit, is_admitted, "{row}");
 
-        let hello = Hello {
-            credential: Credential::Member(certificate.clone()),
-            revocations_digest: [0; 32],
-        };
-        let response = gate_response(&member, node(NEWCOMER), &hello.encode());
-        assert_eq!(response.admit, is_admitted, "{rule:?}, {role:?}");
-        let reply = HelloReply::Admitted(Box::new(AdmittedReply {
-            certificate,
-            granted: None,
-            revocations: Vec::new(),
-        }));
-        let accepted = MemberGate::new(member).accept(node(NEWCOMER), &reply.encode());
-        assert_eq!(accepted.is_ok(), is_admitted, "{rule:?}, {role:?}");
+        let reply = [&reply.encode()[..], marks.as_bytes()].concat();
+        let accepted = MemberGate::new(member.clone()).accept(node(NEWCOMER), &reply);
+        assert_eq!(accepted.is_ok(), is_admitted, "{row}");
+        let expected = (!is_admitted).then_some(AdmissionRefusal::Outdated);
+        assert_eq!(member.lock().refusals.pop(), expected, "{row}");
     }
+}
+
+#[test]
+fn an_upgraded_member_is_admitted_despite_its_last_heartbeat() {
+    let member = SharedNode::member(MEMBER);
+    member.lock().view.outdated.insert(node(NEWCOMER));
+    let upgraded = SharedNode::member(NEWCOMER);
+    assert_eq!(handshake(&upgraded, &member), Ok(()));
+    assert_eq!(handshake(&member, &upgraded), Ok(()));
+}
+
+#[test]
+fn an_outdated_newcomer_gets_a_refusal_that_it_can_decode_and_uses_up_no_ticket() {
+    let issuer = SharedNode::issuer(1);
+    let hello = hello_with_proof(&invite_key(), NEWCOMER, ISSUER).encode();
+    let response = gate_response(&issuer, node(NEWCOMER), &hello);
+    let too_new = AdmissionRefusal::VersionTooNew { known: VERSION };
+    assert_eq!(
+        HelloReply::decode(&response.reply),
+        Ok(HelloReply::Refused(too_new))
+    );
+    assert_eq!(handshake(&SharedNode::newcomer(MEMBER), &issuer), Ok(()));
 }
 
 #[test]

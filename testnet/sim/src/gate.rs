@@ -52,7 +52,7 @@ impl HostGate {
             departed: Default::default(),
             forgotten: Default::default(),
             tickets: Default::default(),
-            legacy_nodes: Default::default(),
+            outdated: Default::default(),
         };
         let data = Arc::new(GateStorage {
             now: AtomicU64::new(0),

@@ -35,7 +35,7 @@ impl AdversaryGateState {
             departed: Default::default(),
             forgotten: Default::default(),
             tickets: Default::default(),
-            legacy_nodes: Default::default(),
+            outdated: Default::default(),
         };
         AdversaryGateState(watch::Sender::new(Arc::new(view)))
     }

@@ -21,7 +21,6 @@ use attic_p2p::membership::gate::{
 use attic_p2p::membership::genesis::{ClusterGenesis, ClusterKey};
 use attic_p2p::membership::hello::AdmissionRefusal;
 use attic_p2p::membership::invite::{Invite, InviteError, InviteKey, InviteTable, InviteTerms};
-use attic_p2p::membership::legacy_nodes::LegacyNodePolicy;
 use attic_p2p::membership::revocation::{Revocation, RevocationSet, RevocationSubject};
 use attic_p2p::membership::rights::MemberRights;
 use attic_p2p::membership::scopes::Scopes;
@@ -106,7 +105,7 @@ impl MembershipState {
                 departed: BTreeSet::new(),
                 forgotten: BTreeSet::new(),
                 tickets: BTreeMap::new(),
-                legacy_nodes: LegacyNodePolicy::Admitted,
+                outdated: BTreeSet::new(),
             })),
             clones: Arc::new(CloneTracker::new(identity, files.clone())),
             files,
@@ -337,8 +336,8 @@ impl MembershipState {
         is_new.unwrap_or(false)
     }
 
-    /// Copies the revocations, rights, departures (also of CI jobs whose logs were dropped) and used open tickets from
-    /// the directory into the gate's view.
+    /// Copies the revocations, rights, departures (also of CI jobs whose logs were dropped), outdated members and used
+    /// open tickets from the directory into the gate's view.
     pub(crate) fn apply_directory(&self, directory: &Directory) {
         for revocation in directory.revocations() {
             self.add_revocation(revocation);
@@ -358,7 +357,15 @@ impl MembershipState {
                 .chain(directory.forgotten_jobs())
                 .collect();
             view.forgotten = directory.forgotten_jobs().collect();
-            view.legacy_nodes = directory.legacy_node_policy();
+            view.outdated = directory
+                .current_members()
+                .map(|member| member.node)
+                .filter(|node| {
+                    directory
+                        .presence(*node)
+                        .is_some_and(|presence| presence.is_outdated())
+                })
+                .collect();
             view.tickets = directory
                 .members()
                 .filter(|member| !view.departed.contains(&member.node))

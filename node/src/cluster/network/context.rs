@@ -45,6 +45,20 @@ impl ClusterContext {
         self.network.status().peer(node).is_some()
     }
 
+    /// Returns whether another member runs a version before 0.9.0, as far as its log shows. This call blocks.
+    pub(crate) fn needs_upgrade(&self, node: NodeId) -> bool {
+        if node == self.me {
+            return false;
+        }
+        let is_connected = self.is_open(&node);
+        let directory = self.view.directory();
+        match directory.presence(node) {
+            Some(presence) => presence.is_outdated(),
+            // The first releases wrote no heartbeats. A newcomer has none yet, and those of a forked log are ignored.
+            None => !is_connected && !directory.has_forked(node),
+        }
+    }
+
     /// Counts the members that this node should always be connected to, but is not. Returns `None` in a cluster that is
     /// small enough for all members to connect to each other.
     pub(crate) fn persistent_peers_offline(&self) -> Option<u64> {

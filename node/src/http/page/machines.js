@@ -79,8 +79,8 @@ function members(invitation) {
     const seen = peer.state !== "connected" && peer.last_seen ? `last seen ${date(peer.last_seen)}` : null;
     return {
       Machine: withDetails(peer.name ?? "", h("code", { title: peer.node }, shortId(peer.node)), `version ${peer.version ?? "unknown"}`),
-      State: h("div", {}, state, withDetails("", ...problems.map(({ title }) => `${title}.`), route(peer), seen, peer.reason,
-        peer.needs_upgrade && "needs an upgrade to carry paths through a relay"), badges(peer)),
+      State: h("div", {}, state, withDetails("", ...problems.map(({ title }) => `${title}.`), route(peer), seen,
+        peer.needs_upgrade ? "is refused, as its version is older than 0.9.0: upgrade it" : peer.reason), badges(peer)),
       Rights: withDetails(`${peer.admin ? "administrator" : peer.temporary ? "CI job" : peer.role}${peer.pending ? " (pending)" : ""}`,
         !peer.admin && `reads ${caches(peer.read)}`, !peer.admin && `writes ${caches(peer.write)}${peer.no_key ? " (no key)" : ""}`),
       Traffic: !peer.is_self && withDetails("", `${bytes(peer.sent_bytes)} sent`, `${bytes(peer.received_bytes)} received`),

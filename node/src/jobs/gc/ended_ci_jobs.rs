@@ -75,7 +75,7 @@ fn due_ci_jobs(cluster: &JobClusterParts, now: UnixTime, by_turn: bool) -> Vec<N
             jobs
         }
         Err(node) => {
-            tracing::warn!(%node, "the logs of ended CI jobs stay while a node runs an older version: upgrade it, or revoke it if it is gone");
+            tracing::warn!(%node, "the logs of ended CI jobs stay while a member runs a version before 0.9.0: upgrade it, or revoke it if it is gone");
             Vec::new()
         }
     }

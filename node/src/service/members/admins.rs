@@ -61,8 +61,8 @@ pub(crate) async fn set_rights(
     let was_keyless = cluster.is_keyless(member.node);
     if change.no_key.unwrap_or(was_keyless) {
         scopes = scopes.keyless().map_err(Failure::bad_request)?;
-        // Refuses if a member of an older release would hand out the keys anyway, or if this member owns a cache and so
-        // can make its own key. Merely narrowing the scopes of a keyless member must always work, so it is not checked.
+        // Refuses if an outdated member may hand out the keys anyway, or if this member owns a cache and so can make
+        // its own key. Merely narrowing the scopes of a keyless member must always work, so it is not checked.
         if change.no_key.is_some() || !scopes.is_within(&member.scopes) {
             keyless::check_granters(cluster, &scopes)?;
             keyless::check_owns_nothing(cluster, member.node)?;

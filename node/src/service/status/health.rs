@@ -37,7 +37,7 @@ pub(crate) fn find_problems(
         status.bucket.as_ref().and_then(check_waiting_paths),
         check_absent_members(peers).filter(|_| shut_out.is_none()),
         shut_out,
-        check_relayed_members(peers),
+        check_outdated_members(peers),
         cluster.and_then(check_lapsing),
         cluster.and_then(|cluster| check_single_admin(cluster, peers)),
         cluster.and_then(check_announcing),
@@ -161,13 +161,6 @@ pub(crate) fn dropped_cache_problem(cache: &str) -> Problem {
     let title = "Nix no longer uses a cache that was destroyed and made again";
     let hint = "To trust its new key, run `attic-node use CACHE --system` on the node's machine. To do without it, delete `dropped-caches` in the data directory.";
     Warning.of(title, cache, hint)
-}
-
-pub(crate) fn check_key_leaks(members: &[String]) -> Option<Problem> {
-    let title =
-        "An administrator or owner of an older version gives signing keys to members with --no-key";
-    let hint = "Upgrade it. Then run `attic-node key rotate CACHE` for each cache that those members write, and retire the old key.";
-    (!members.is_empty()).then(|| Warning.of(title, members.join(", "), hint))
 }
 
 fn check_lapsing(cluster: &ClusterStatus) -> Option<Problem> {
@@ -322,11 +315,12 @@ fn check_handover(cluster: &ClusterStatus) -> Option<Problem> {
         .then(|| Warning.of(title, "", hint))
 }
 
-/// Reports unreachable members, except CI jobs (`temporary`) and those that a large cluster dials only when needed.
+/// Reports unreachable members, except CI jobs (`temporary`), outdated members, and those that a large cluster dials
+/// only when needed.
 fn check_absent_members(peers: &[PeerView]) -> Option<Problem> {
     let peers: Vec<&PeerView> = peers
         .iter()
-        .filter(|peer| !peer.is_dialed_on_demand())
+        .filter(|peer| !peer.is_dialed_on_demand() && !peer.needs_upgrade)
         .collect();
     let absent = peers
         .iter()
@@ -371,14 +365,15 @@ fn check_absent_members(peers: &[PeerView]) -> Option<Problem> {
     Some(severity.of(title, absent.join(", "), hint))
 }
 
-fn check_relayed_members(peers: &[PeerView]) -> Option<Problem> {
+fn check_outdated_members(peers: &[PeerView]) -> Option<Problem> {
     let names: Vec<String> = peers
         .iter()
         .filter(|peer| peer.needs_upgrade)
         .map(|peer| peer.name.clone().unwrap_or_else(|| peer.node.to_string()))
         .collect();
-    let title = "Some members are too old to exchange paths through a relay";
-    (!names.is_empty()).then(|| Notice.of(title, names.join(", "), "Upgrade attic-node on them."))
+    let title = "Members that run a version before 0.9.0 are refused";
+    let hint = "Upgrade them to this node's version. Revoke those that are gone: on an administrator, run `sudo attic-node revoke NODE`.";
+    (!names.is_empty()).then(|| Error.of(title, names.join(", "), hint))
 }
 
 /// Reports the bucket's most basic fault. `is_other` suggests a wrong bucket: it never showed the cluster's objects.

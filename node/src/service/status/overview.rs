@@ -26,7 +26,6 @@ use crate::jobs::copies::lost::lost_paths;
 use crate::metrics::rss_bytes;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
-use crate::service::keyless::leaking_members;
 use crate::service::prerequisites::{bucket_key_fault, unmet_prerequisites};
 use crate::service::push::own_builds::find_kept_local;
 use crate::service::push::servers::SERVER_WAIT;
@@ -147,9 +146,6 @@ pub(crate) async fn status_with_stalls(
         problems.extend(health::check_join(&cluster.join_state.borrow()));
         let shadowed = shadowed_caches(services);
         problems.extend(shadowed.iter().map(health::shadowed_cache_problem));
-        let members = Arc::clone(&cluster);
-        let leaking = blocking(move || leaking_members(&members)).await;
-        problems.extend(health::check_key_leaks(&leaking));
         let probes = &services.probes;
         let ahead = probes.clock_ahead(&cluster.context, freshness).await;
         problems.extend(ahead.and_then(health::check_clock));

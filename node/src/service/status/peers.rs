@@ -117,7 +117,9 @@ fn peer_view(cluster: &Cluster, node: NodeId, facts: &KnownPeerFacts, started_at
         route,
         via: via.map(|via| via.to_string()),
         via_name: via.map(|via| cluster.name_of(via)),
-        needs_upgrade: peer.is_some_and(|peer| !peer.supports_bulk),
+        needs_upgrade: member.is_some()
+            && facts.left_at.is_none()
+            && cluster.context.needs_upgrade(node),
         role: member
             .map(|certificate| certificate.role)
             .or(presented.map(|certificate| certificate.role))

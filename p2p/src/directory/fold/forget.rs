@@ -9,11 +9,9 @@ use std::collections::BTreeSet;
 use std::mem::take;
 
 use crate::directory::Directory;
-use crate::directory::author::AuthorLog;
 use crate::directory::changes::{DirectoryChange, FoldResult};
 use crate::ids::NodeId;
 use crate::log::{LogError, LogStore};
-use crate::membership::legacy_nodes::LegacyNodePolicy;
 use crate::record::{LogPosition, Record, kind};
 use crate::segment::Segment;
 
@@ -26,31 +24,6 @@ impl Directory {
     /// All [forgotten](Self::is_forgotten) nodes, ascending.
     pub fn forgotten_jobs(&self) -> impl Iterator<Item = NodeId> {
         self.forgotten.nodes()
-    }
-
-    /// Decides whether to admit older releases, which cannot drop logs. As keepers they would restore dropped logs from
-    /// the bucket.
-    pub fn legacy_node_policy(&self) -> LegacyNodePolicy {
-        let names_dropped_log = |author: &AuthorLog| {
-            let mut dependencies = author.derived.dependencies.iter();
-            author.derived.names_dropped_log || dependencies.any(|node| self.is_forgotten(*node))
-        };
-        if self.forgotten_jobs().next().is_none() {
-            LegacyNodePolicy::Admitted
-        } else if self.authors.values().any(names_dropped_log) {
-            LegacyNodePolicy::Refused
-        } else {
-            LegacyNodePolicy::NotAsKeepers
-        }
-    }
-
-    /// Records that a removal by `remover` names a dropped log, for which an older program would wait for ever.
-    pub(super) fn mark_names_dropped_log(&mut self, remover: u32) {
-        if let Some(derived) = self.derived(remover) {
-            derived.names_dropped_log = true;
-            self.changes
-                .add(DirectoryChange::Member(self.nodes.name(remover)));
-        }
     }
 
     /// Stops waiting for the logs that a `Forget` record in `segment` names, and folds what waited for them. `None` if
@@ -146,15 +119,6 @@ impl Directory {
             self.authors.retain(|number, _| !numbers.contains(number));
         }
         if !numbers.is_empty() {
-            let removers: BTreeSet<u32> = self
-                .removals
-                .iter()
-                .filter(|row| numbers.contains(&row.author))
-                .map(|row| row.by)
-                .collect();
-            for remover in removers {
-                self.mark_names_dropped_log(remover);
-            }
             self.removals.retain(|row| !numbers.contains(&row.author));
             self.durable.retain(|row| !numbers.contains(&row.author));
         }

@@ -6,12 +6,11 @@ use attic_p2p::log::LogStore;
 use attic_p2p::membership::Role;
 use attic_p2p::membership::ended_jobs::EndedJobs;
 use attic_p2p::membership::genesis::ClusterKey;
-use attic_p2p::membership::legacy_nodes::LegacyNodePolicy;
 use attic_p2p::membership::revocation::{Revocation, RevocationSubject};
 use attic_p2p::membership::scopes::Scopes;
 use attic_p2p::record::{
-    Attachment, DepartureRecord, LogPosition, MemberAbilities, OriginalPush, PathRecord, Pin,
-    Record, RemovalReason, TombstoneRecord,
+    Attachment, DepartureRecord, OriginalPush, PathRecord, Pin, Record, RemovalReason,
+    TombstoneRecord,
 };
 use attic_p2p::signed::Signed;
 use attic_store::NarHash;
@@ -170,26 +169,6 @@ fn a_removal_that_missed_the_repeat_ends_it() {
 }
 
 #[test]
-fn older_programs_are_refused_once_a_removal_names_a_dropped_log() {
-    let removal = || del(vec![first_of_job()]);
-    let dropping = || forget(&CLUSTER.key);
-    for (records, expected) in [
-        (vec![removal()], LegacyNodePolicy::Admitted),
-        (vec![dropping()], LegacyNodePolicy::NotAsKeepers),
-        (vec![removal(), dropping()], LegacyNodePolicy::Refused),
-        (vec![dropping(), removal()], LegacyNodePolicy::Refused),
-    ] {
-        let mut admin = admin();
-        let mut fold = fold(&[&admin, &job(&[push(7)])]);
-        for record in records {
-            fold.append(&mut admin, record);
-        }
-        assert_eq!(fold.directory.legacy_node_policy(), expected);
-        assert_eq!(CLUSTER.load(&mut fold.log).legacy_node_policy(), expected);
-    }
-}
-
-#[test]
 fn a_restart_or_a_journal_brings_back_neither_a_job_nor_its_removed_path() {
     let job = job(&[push(7)]);
     let mut admin = admin();
@@ -268,10 +247,11 @@ fn a_former_member_ends_once_all_members_refuse_its_id() {
     let Record::Presence(mut heartbeat) = presence(41, false) else {
         unreachable!();
     };
-    heartbeat.abilities = MemberAbilities::FORGETS_JOBS;
+    // The abilities of 0.8.0.
+    heartbeat.abilities = postcard::from_bytes(&[0xf3, 0x02]).unwrap();
     older.append(&[Record::Presence(heartbeat)]);
     let mut fold = fold(&[&admin(), &older, &former]);
-    assert_eq!(fold.directory.ended_jobs(day(43)), Ok(Vec::new()));
+    assert_eq!(fold.directory.ended_jobs(day(43)), Err(older.node()));
     fold.append(&mut older, presence(42, false));
     assert_eq!(fold.directory.ended_jobs(day(42)), Ok(Vec::new()));
     assert_eq!(fold.directory.ended_jobs(day(43)), Ok(vec![node(JOB)]));
@@ -328,20 +308,6 @@ fn a_log_with_a_checkpoint_is_dropped_once_every_member_has_been_back() {
     assert!(write_repeats(&mut fold, &mut admin));
     fold.append(&mut admin, forget(&CLUSTER.key));
     assert!(fold.has(7));
-}
-
-#[test]
-fn older_programs_are_refused_once_a_log_depends_on_a_dropped_one() {
-    let mut admin = admin();
-    let mut fold = fold(&[&admin, &job(&[])]);
-    let position = LogPosition {
-        node: node(JOB),
-        seq: 1,
-    };
-    fold.append(&mut admin, Record::DependsOn(vec![position]));
-    fold.append(&mut admin, forget(&CLUSTER.key));
-    let policy = fold.directory.legacy_node_policy();
-    assert_eq!(policy, LegacyNodePolicy::Refused);
 }
 
 /// Writes the repeats, and returns whether the job can go then.
