@@ -55,7 +55,6 @@ async fn create(context: &Context, args: CacheCreateArgs) -> Result<()> {
     if !args.settings.skip_signed_by.is_empty() {
         warn_of_dropped_upstream(ui, &view);
     }
-    warn_of_older_writers(ui, &view);
     warn_of_excluded_servers(ui, &client, &view).await;
     if !args.local {
         warn_of_node_local_settings(ui, &args.settings, &view);
@@ -128,7 +127,6 @@ async fn configure(context: &Context, args: &CacheConfigureArgs) -> Result<()> {
     if may_drop {
         warn_of_dropped_upstream(ui, &view);
     }
-    warn_of_older_writers(ui, &view);
     if args.share {
         warn_of_excluded_servers(ui, &client, &view).await;
     }
@@ -152,18 +150,6 @@ fn warn_of_dropped_upstream(ui: &Ui, view: &CacheView) {
             "to skip them too, also give --skip-signed-by {NIXOS_KEY}"
         ));
     }
-}
-
-fn warn_of_older_writers(ui: &Ui, view: &CacheView) {
-    if view.older_writers.is_empty() {
-        return;
-    }
-    ui.warn(format_args!(
-        "these members run an older version, and sign pushes to \"{}\" without the required signature: {}",
-        view.name,
-        view.older_writers.join(", ")
-    ));
-    ui.hint("upgrade them, or take their right to write with `attic-node member set`");
 }
 
 /// Names the members that keep all paths, on their disk or in the bucket, but may not read this private cache.

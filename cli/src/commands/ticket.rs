@@ -85,13 +85,9 @@ async fn revoke(context: &Context, client: &Client, args: &TicketRevokeArgs) -> 
     // Any member can admit nodes, so warn of those that do not know of the withdrawal.
     for member in &reply.unheeding {
         let name = show::cluster::member_label(ui, member.node, member.name.as_deref());
-        if member.too_old {
-            ui.warn(format_args!("{name} is too old to heed this, and admits the ticket's holders until it is upgraded"));
-        } else {
-            ui.warn(format_args!(
-                "{name} is away, and admits the ticket's holders until it meets another member"
-            ));
-        }
+        ui.warn(format_args!(
+            "{name} is away, and admits the ticket's holders until it meets another member"
+        ));
     }
     Ok(())
 }

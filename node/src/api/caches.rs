@@ -48,9 +48,6 @@ pub struct CacheView {
     /// cluster and the request did not ask for a local cache.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unshared_because: Option<String>,
-    /// The members that may push, but are too old to enforce `require_signed_by`. Only in the response to setting it.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub older_writers: Vec<String>,
     /// The [`CacheView::old_public_keys`] that expire.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub retiring_keys: Vec<RetiringKey>,

@@ -61,7 +61,7 @@ pub struct TicketRevokeReply {
     pub unheeding: Vec<UnawareMember>,
 }
 
-/// A member that does not know of a ticket's withdrawal yet, or is too old to apply it.
+/// A member that does not know of a ticket's withdrawal yet.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnawareMember {
     #[serde(with = "text")]
@@ -69,7 +69,7 @@ pub struct UnawareMember {
     /// Its self-reported name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
-    /// Whether its version is too old to apply withdrawals. Otherwise it is offline.
+    /// Always false. The command line of 0.9.0 requires this field.
     pub too_old: bool,
 }
 

@@ -121,7 +121,6 @@ impl Cache {
             shared: settings.shared_as.is_some(),
             founded_as: settings.founded_as.clone(),
             unshared_because: None,
-            older_writers: Vec::new(),
             retention_period: settings
                 .retention_period
                 .map_or(RetentionPeriod::Global, RetentionPeriod::Period),

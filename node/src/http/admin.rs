@@ -38,8 +38,8 @@ use crate::http::state::HttpServer;
 use crate::http::{bucket, builds, cluster, insight, members, push, sharing, tokens};
 use crate::service::caches::listing::PathLister;
 use crate::service::caches::manage::{
-    change_caveats, create_cache, destroy_cache, older_writers, patch_cache, replace_key,
-    require_write_access, tenant_mark_refusal,
+    change_caveats, create_cache, destroy_cache, patch_cache, replace_key, require_write_access,
+    tenant_mark_refusal,
 };
 use crate::service::caches::pinning::{self, pin_caveats, pin_view};
 use crate::service::caches::remove::remove_paths;
@@ -298,15 +298,7 @@ async fn patch(
     let name = parse_name(&name)?;
     let is_for_all = patch.is_for_all_members() || patch.shared.is_some();
     let services = Arc::clone(&server.services);
-    let reply = try_blocking(move || {
-        let mut view = patch_cache(&services, &name, &patch)?.view();
-        if patch.require_signed_by.is_some() {
-            // The reply names the members that may write the cache but are too old to enforce this setting.
-            view.older_writers = older_writers(&services, &name);
-        }
-        Ok(view)
-    })
-    .await?;
+    let reply = try_blocking(move || Ok(patch_cache(&services, &name, &patch)?.view())).await?;
     let effect = "the change does not apply for them";
     let caveats = change_caveats(&server.services, reply.shared && is_for_all, effect).await;
     Ok(Json(WithCaveats { reply, caveats }))

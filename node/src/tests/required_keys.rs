@@ -1,7 +1,5 @@
 //! Tests that every writer of a cache enforces `--require-signed-by`. Uses full nodes on loopback.
 
-use attic_p2p::membership::time::UnixTime;
-use attic_p2p::record::{CopyPolicy, MemberAbilities, MemberPresence, Record};
 use attic_store::{SecretKey, StoreDir};
 use hyper::Method;
 use serde_json::json;
@@ -9,7 +7,6 @@ use tokio::sync::oneshot;
 
 use crate::api::{CachePatch, CacheView};
 use crate::caches::publish::PathArrival;
-use crate::sys::clock::unix_now;
 use crate::tests::lifetimes::{main_cache, pair};
 use crate::tests::member::TestMember;
 use crate::tests::world::{noise, until};
@@ -76,7 +73,7 @@ impl TestMember {
 async fn every_writer_refuses_pushes_until_the_limit_is_lifted_but_no_copy_or_upstream_path() {
     let (admin, writer, id) = pair().await;
     let (earlier, _) = admin.publish("main", 1, noise("earlier", 1000)).await;
-    assert!(admin.require(&[key()]).await.older_writers.is_empty());
+    admin.require(&[key()]).await;
     until("the limit has arrived", || writer.has_limit()).await;
     assert!(
         !writer
@@ -148,32 +145,6 @@ async fn a_limit_of_an_earlier_version_stays_on_its_node() {
     })
     .await;
     assert!(admin.has_limit() && !writer.has_limit());
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn setting_the_limit_names_the_writers_that_cannot_enforce_it() {
-    let (admin, writer, _) = pair().await;
-    let is_able = || {
-        admin
-            .cluster()
-            .view
-            .has_ability(writer.id(), MemberAbilities::REQUIRED_KEYS)
-    };
-    until("the writer is known", is_able).await;
-    let id = writer.id();
-    let older = MemberPresence {
-        at: UnixTime(unix_now() + 1),
-        is_temporary: false,
-        abilities: MemberAbilities::ATTACHMENTS,
-        policy: CopyPolicy::default(),
-        is_paused: false,
-        is_spared_as_relay: false,
-        is_wireless: false,
-    };
-    writer.append(vec![Record::Presence(older)]).await;
-    until("the writer seems older", || !is_able()).await;
-    let named = admin.require(&[key()]).await.older_writers;
-    assert_eq!(named, [admin.cluster().name_of(id)]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -9,7 +9,7 @@ use crate::directory::Directory;
 use crate::fetch::SourceTier;
 use crate::ids::{CacheId, NodeId};
 use crate::membership::time::UnixTime;
-use crate::record::{CopyPolicy, MemberAbilities, MemberPresence, NarTag, VersionTag};
+use crate::record::{CopyPolicy, MemberPresence, NarTag, VersionTag};
 
 /// A running member writes a heartbeat into its log this often.
 pub const PRESENCE_EVERY: Duration = Duration::from_secs(24 * 60 * 60);
@@ -155,12 +155,6 @@ impl CacheMembers {
     pub fn is_legacy(&self, node: NodeId) -> bool {
         let member = self.members.get(&node);
         node != self.me && member.is_some_and(|member| member.presence.is_none())
-    }
-
-    /// Returns whether `node` keeps build logs and realisations with their paths.
-    pub fn supports_attachments(&self, node: NodeId) -> bool {
-        self.presence(node)
-            .is_some_and(|presence| presence.abilities.contains(MemberAbilities::ATTACHMENTS))
     }
 
     pub(super) fn policy(&self, node: NodeId) -> CopyPolicy {

@@ -72,50 +72,21 @@ impl MemberPresence {
     }
 }
 
-/// The features that a member supports beyond version 0.2.0. Programs with one version number can differ, so members
-/// check these flags instead.
+/// What a member's program and configuration let it do for others.
 ///
 /// **Shape**: one bit for each ability, never reused. Unknown bits are ignored.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberAbilities(u64);
 
 impl MemberAbilities {
-    /// It keeps the build logs and realisations of the paths that it promises.
-    pub const ATTACHMENTS: MemberAbilities = MemberAbilities(1);
-
-    /// When it shares its Nix store, it takes queries for many paths at once, and lets a slow part of a NAR finish.
-    pub const STORE_PATHS: MemberAbilities = MemberAbilities(1 << 1);
-
-    /// It drops the logs of ended CI jobs, and does not wait for those that others have dropped.
-    pub const FORGETS_JOBS: MemberAbilities = MemberAbilities(1 << 4);
-
-    /// It signs a pushed path only if that has a signature by a key that the cache's configuration requires.
-    pub const REQUIRED_KEYS: MemberAbilities = MemberAbilities(1 << 5);
-
-    /// It replies to members that query which of their store paths belong to private caches.
-    pub const TELLS_PRIVATE: MemberAbilities = MemberAbilities(1 << 6);
+    /// The bits that every program sets since 0.9.0, which was the first with bit 10. Members of 0.9.0 read each one.
+    pub const CURRENT: MemberAbilities = MemberAbilities(0b101_0111_0011);
 
     /// It has no S3 bucket, whatever its role. This bit depends on its configuration, not on its program.
     pub const NO_BUCKET: MemberAbilities = MemberAbilities(1 << 7);
 
-    /// It withholds the caches' signing keys from members whose invitation says that they must not get any.
-    pub const WITHHOLDS_KEYS: MemberAbilities = MemberAbilities(1 << 8);
-
     /// It reads its bucket for other members. This bit follows its configuration too.
     pub const SHARES_BUCKET: MemberAbilities = MemberAbilities(1 << 9);
-
-    /// It refuses an id whose log was dropped, so that a machine which returns with one takes a new id.
-    pub const REFUSES_FORGOTTEN: MemberAbilities = MemberAbilities(1 << 10);
-
-    pub const CURRENT: MemberAbilities = MemberAbilities(
-        MemberAbilities::ATTACHMENTS.0
-            | MemberAbilities::STORE_PATHS.0
-            | MemberAbilities::FORGETS_JOBS.0
-            | MemberAbilities::REQUIRED_KEYS.0
-            | MemberAbilities::TELLS_PRIVATE.0
-            | MemberAbilities::WITHHOLDS_KEYS.0
-            | MemberAbilities::REFUSES_FORGOTTEN.0,
-    );
 
     pub fn with(self, more: Self) -> Self {
         Self(self.0 | more.0)

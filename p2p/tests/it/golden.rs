@@ -552,7 +552,7 @@ fn golden_records_of_policies_quarantines_and_attachments() {
         Record::Presence(MemberPresence {
             at: NOW,
             is_temporary: false,
-            abilities: MemberAbilities::ATTACHMENTS,
+            abilities: abilities(1),
             policy,
             is_paused: false,
             is_spared_as_relay: false,
@@ -622,8 +622,18 @@ fn a_presence_with_unknown_abilities_and_policy_is_read() {
     let Ok(Record::Presence(presence)) = Record::decode(&bytes) else {
         panic!("no presence");
     };
-    assert!(presence.abilities.contains(MemberAbilities::ATTACHMENTS));
+    assert!(presence.abilities.contains(abilities(1)));
     assert_eq!(presence.policy, CopyPolicy::Some);
+}
+
+#[test]
+fn a_heartbeat_has_the_abilities_that_0_9_0_requires() {
+    let bits = [0, 1, 4, 5, 6, 8, 10].map(|bit: u32| 1_u64 << bit);
+    assert_eq!(MemberAbilities::CURRENT, abilities(bits.iter().sum()));
+}
+
+fn abilities(bits: u64) -> MemberAbilities {
+    postcard::from_bytes(&postcard::to_stdvec(&bits).unwrap()).unwrap()
 }
 
 fn position(seq: u64) -> SegmentPosition {

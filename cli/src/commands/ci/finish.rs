@@ -192,7 +192,8 @@ async fn leave_cluster(ui: &Ui, client: &Client) -> Result<()> {
     drop(waiting);
     show_left(ui, &name, &reply);
     if reply.only_here == 0 && reply.realisations_only_here > 0 {
-        let message = "some realisations have reached no member: check that one of version 0.3.0 or later is up while jobs end";
+        let message =
+            "some realisations have reached no member: check that one is up while jobs end";
         return Err(CliError::Incomplete(message.to_owned()));
     }
     if reply.only_here > 0 {

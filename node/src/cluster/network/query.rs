@@ -2,8 +2,6 @@
 //!
 //! **Shape**: postcard, which encodes variants and fields by position, so their order must not change. An unknown
 //! request gets no reply, which the sender treats as a failure. The hash of a path is the hash part of its name.
-//!
-//! Each member lists in its log the newer requests that it understands, as its abilities.
 
 use std::fmt::Display;
 
@@ -86,9 +84,9 @@ pub(crate) enum PeerQuery {
     Claims(ClaimReport),
     /// Requests that the peer keeps paths, and fetches those that it is missing.
     Keep(KeepPathsRequest),
-    /// Requests that the peer keeps build logs and realisations, if it has that ability. The reply is a `Keep`.
+    /// Requests that the peer keeps build logs and realisations. The reply is a `Keep`.
     KeepAttachments(KeepAttachmentsRequest),
-    /// Queries which of at most [`PRIVATE_MAX`] paths are private, if the peer has that ability.
+    /// Queries which of at most [`PRIVATE_MAX`] paths are private.
     FindPrivate(Vec<StorePathHash>),
     /// Requests the peer's health, for an administrator.
     Health,
@@ -97,7 +95,7 @@ pub(crate) enum PeerQuery {
         cache: CacheId,
         versions: Vec<PathVersion>,
     },
-    /// Requests that the peer serves a NAR's chunks from its bucket, if it has that ability.
+    /// Requests that the peer serves a NAR's chunks from its bucket, if it shares that.
     FromBucket(BucketServeRequest),
     /// Requests a `Pushing` message at the peer's next push. Until then, lookups of unknown paths can skip the peer.
     WatchPushes,

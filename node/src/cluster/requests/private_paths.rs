@@ -7,7 +7,6 @@
 
 use attic_p2p::copies::LogSyncState;
 use attic_p2p::ids::NodeId;
-use attic_p2p::record::MemberAbilities;
 use attic_store::StorePathHash;
 use futures::future::join_all;
 
@@ -36,13 +35,11 @@ impl ClusterContext {
         None
     }
 
-    /// Lists the trusted members that support this query, administrators first and CI jobs last. This call blocks.
+    /// Lists the trusted members, administrators first and CI jobs last. This call blocks.
     fn members_to_query(&self) -> Vec<NodeId> {
         let view = &self.view;
         let mut nodes: Vec<NodeId> = view.members().iter().map(|member| member.node).collect();
-        nodes.retain(|node| {
-            *node != self.me && view.has_ability(*node, MemberAbilities::TELLS_PRIVATE)
-        });
+        nodes.retain(|node| *node != self.me);
         self.retain_equal_readers(&mut nodes);
         let admins = view.admins();
         nodes.sort_by_cached_key(|node| (!admins.contains(node), view.is_temporary(*node)));

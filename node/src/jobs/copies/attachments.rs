@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use attic_p2p::copies::{CacheMembers, KeepReply, SearchGoal};
+use attic_p2p::copies::{KeepReply, SearchGoal};
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::record::{Attachment, CopyPolicy};
 use attic_store::StorePathHash;
@@ -197,7 +197,7 @@ impl AttachmentCopier {
         for (id, offered) in offer.by_cache {
             for batch in offered.chunks(OFFERED_PER_REQUEST) {
                 let versions = batch.iter().map(|(version, _)| *version).collect();
-                let (members, searches) =
+                let (_, searches) =
                     begin_searches(&self.attachments.promises, id, versions, reason).await;
                 let searches = run_searches(searches, batch, |node, items| {
                     let attachments = items.into_iter().map(|(version, key)| (version.hash, key));
@@ -206,7 +206,7 @@ impl AttachmentCopier {
                         attachments: attachments.collect(),
                         is_parting: reason == SearchGoal::Leave,
                     };
-                    self.request_takeover(&members, node, request)
+                    self.request_takeover(node, request)
                 });
                 for ((version, key), search) in batch.iter().zip(searches.await) {
                     if search.successor().is_none() {
@@ -257,13 +257,11 @@ impl AttachmentCopier {
 
     async fn request_takeover(
         &self,
-        members: &CacheMembers,
         node: NodeId,
         request: KeepAttachmentsRequest,
     ) -> Vec<KeepReply> {
         let count = request.attachments.len();
-        if members.supports_attachments(node)
-            && let Ok(replies) = self.context.call(node, request).await
+        if let Ok(replies) = self.context.call(node, request).await
             && replies.len() == count
         {
             return replies;

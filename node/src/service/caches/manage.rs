@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use attic_p2p::ids::CacheId;
 use attic_p2p::membership::time::UnixTime;
-use attic_p2p::record::{CacheConfig, MemberAbilities};
+use attic_p2p::record::CacheConfig;
 use attic_store::{CacheName, PublicKey, SecretKey};
 
 use crate::api::caveats::{Caveat, unheard};
@@ -59,7 +59,6 @@ pub(crate) fn create_cache(
     }
     Ok(CacheView {
         unshared_because,
-        older_writers: older_writers(services, name),
         ..cache.view()
     })
 }
@@ -147,26 +146,6 @@ pub(crate) fn patch_cache(
         Some(cluster) => share(services, &cluster, &cache),
         None => Ok(cache),
     }
-}
-
-/// Names the members that may write a cache, but are too old to enforce its `require_signed_by`. Blocks on the disk.
-pub(crate) fn older_writers(services: &Services, name: &CacheName) -> Vec<String> {
-    let cache = services.local.caches.find(name.as_str());
-    let Some((cache, cluster)) = cache.and_then(|cache| services.as_shared(&cache)) else {
-        return Vec::new();
-    };
-    if cache.settings.require_signed_by.is_empty() {
-        return Vec::new();
-    }
-    let view = &cluster.view;
-    // Rights refer to the cache's original name, which differs from the local one if that name was taken here.
-    let founded = cache.settings.founded_as.as_ref().unwrap_or(&cache.name);
-    view.members()
-        .iter()
-        .filter(|member| member.node != view.me && member.scopes.may_sign(founded))
-        .filter(|member| !view.has_ability(member.node, MemberAbilities::REQUIRED_KEYS))
-        .map(|member| cluster.name_of(member.node))
-        .collect()
 }
 
 fn cluster_to_share(services: &Services, name: &CacheName) -> Result<Arc<Cluster>, Failure> {

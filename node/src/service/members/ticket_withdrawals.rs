@@ -105,29 +105,22 @@ async fn log_withdrawal(cluster: &Cluster, ticket: NodeId) -> Result<(), Failure
     Ok(())
 }
 
-/// The members that may still accept the ticket: the withdrawal has not reached them, or they are too old to obey it.
+/// The members that may still accept the ticket, because the withdrawal has not reached them.
 async fn find_unaware(cluster: &Cluster, mut admitting: BTreeSet<NodeId>) -> Vec<UnawareMember> {
     admitting.remove(&cluster.context.me);
     let (connected, mut away): (BTreeSet<_>, BTreeSet<_>) = admitting
         .iter()
         .partition(|node| cluster.context.is_open(node));
     // A disconnected CI job's node never comes back, so it is left out.
-    admitting.retain(|node| !(away.contains(node) && cluster.view.is_temporary(*node)));
+    away.retain(|node| !cluster.view.is_temporary(*node));
     away.extend(deliver_log(&cluster.context, connected).await);
-    let mut unheeding = Vec::new();
-    for node in admitting {
-        // Only versions that understand withdrawals publish a `presence` (a heartbeat).
-        let too_old = cluster.view.directory().presence(node).is_none();
-        if too_old || away.contains(&node) {
-            let name = cluster.names.label(&node, None).name;
-            unheeding.push(UnawareMember {
-                node,
-                name,
-                too_old,
-            });
-        }
-    }
-    unheeding
+    away.into_iter()
+        .map(|node| UnawareMember {
+            node,
+            name: cluster.names.label(&node, None).name,
+            too_old: false,
+        })
+        .collect()
 }
 
 /// The key of the ticket, and whether it is an open one.

@@ -13,14 +13,13 @@ use attic_p2p::fetch::SourceTier;
 use attic_p2p::ids::NodeId;
 use attic_p2p::link::{PeerLink, Reachability};
 use attic_p2p::link_speed::TransferSample;
-use attic_p2p::record::MemberAbilities;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::exchange::{BanCause, ChunkExchange};
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::nix_store_query::{NixStoreQuery, NixStoreReply};
 use crate::fetch::source::nix_stores::progress::PieceProgress;
-use crate::fetch::source::nix_stores::window::{PIECES_MAX, PiecePermit, PieceWindow, QueuedPiece};
+use crate::fetch::source::nix_stores::window::{PiecePermit, PieceWindow};
 use crate::nix_store::archive::PIECE_LEN;
 use crate::sys::task::spawn;
 
@@ -51,12 +50,6 @@ impl MemberStoreLink {
             exchange,
             late_pieces,
         }
-    }
-
-    /// Returns whether the member runs a version that takes one path per request, and cuts a reply off after 5 s.
-    pub(super) fn is_older_version(&self) -> bool {
-        let view = &self.context.view;
-        !view.has_ability(self.node, MemberAbilities::STORE_PATHS)
     }
 
     pub(super) fn is_banned(&self) -> bool {
@@ -122,19 +115,6 @@ impl MemberStoreLink {
         while !self.is_silent() {
             sleep(LOOKUP_TIMEOUT_MIN / 16).await;
         }
-    }
-
-    /// Waits until this piece may be requested. `bounds` limit the window's size, in pieces. This is cancel safe.
-    pub(super) async fn acquire_permit(&self, piece: QueuedPiece) -> PiecePermit {
-        let bounds = if self.is_older_version() {
-            // All pieces in flight must arrive before the member cuts them off, even if none of them compresses.
-            let speed = self.exchange.speed(&self.node).unwrap_or_default();
-            let in_time = |rate| rate * OLDER_REPLY_TIME.as_secs() / PIECE_LEN;
-            1..=speed.rate().map_or(2, in_time).clamp(1, PIECES_MAX)
-        } else {
-            2..=PIECES_MAX
-        };
-        self.window.acquire_permit(piece, bounds).await
     }
 
     /// Sends a query. If the future is dropped, the request continues, so a late reply still counts as a sign of life.
@@ -237,7 +217,5 @@ const LOOKUP_TIMEOUT_MIN: Duration = Duration::from_millis(750);
 const LATE_AFTER: Duration = Duration::from_millis(400);
 /// A longer round trip comes from a full queue, not from the distance.
 const ROUND_TRIP_MAX: Duration = Duration::from_millis(400);
-/// This is about half of the time after which a member with an older version cuts a reply off.
-const OLDER_REPLY_TIME: Duration = Duration::from_secs(3);
 /// Keeps the waiting requests from flooding a busy member.
 const RETRY_PAUSE: Duration = Duration::from_millis(25);

@@ -133,9 +133,7 @@ impl NarinfoBatcher {
         batch: Vec<QueuedLookup>,
         permit: OwnedSemaphorePermit,
     ) {
-        if !self.link.is_older_version()
-            && let Some(paths) = self.request_paths(cache, &batch).await
-        {
+        if let Some(paths) = self.request_paths(cache, &batch).await {
             let found: HashMap<_, _> = paths
                 .into_iter()
                 .map(|info| (*info.path.hash(), self.remember(cache, info)))
@@ -144,7 +142,7 @@ impl NarinfoBatcher {
                 let _ = reply.send(found.get(&key.1).cloned());
             }
         } else if !self.is_unreadable() && !self.link.is_silent() {
-            // Each path is requested alone if the member takes no batches (any more), or the reply would be too long.
+            // Each path is requested alone if the batch has failed, as when its reply would be too long.
             drop(permit);
             join_all(batch.into_iter().map(|lookup| self.send_single(lookup))).await;
         }

@@ -249,7 +249,7 @@ impl PieceFetcher {
                         }
                     } else if reply.is_none() && peer.link.reachability() == Reachability::Awaited {
                         retries = 0;
-                    } else if reply.is_none() && retries < RETRIES_MAX && !peer.link.is_older_version() {
+                    } else if reply.is_none() && retries < RETRIES_MAX {
                         retries += 1;
                         self.put_last(node);
                     } else if let (Some(region), Some(NixStoreReply::Delta(delta))) = (region, &reply) {
@@ -312,7 +312,7 @@ impl PieceFetcher {
                     Reachability::Reachable | Reachability::Awaited => sleep(HEDGE_AFTER).await,
                 }
             }
-            let permit = peer.link.acquire_permit(piece.clone()).await;
+            let permit = peer.link.window.acquire_permit(piece.clone()).await;
             Some((peer, permit))
         });
         let permits: FuturesUnordered<_> = permits.collect();
@@ -434,8 +434,7 @@ impl PieceFetcher {
 
 /// At most this many pieces are being fetched, or wait to be appended to the download.
 const PIECES_AHEAD: usize = 16;
-/// A member that responds is left out after this many failed requests for one piece. One of an older version gets no
-/// second request, because it would cut its reply off again.
+/// A member that responds is left out after this many failed requests for one piece.
 const RETRIES_MAX: u32 = 3;
 /// The least time after which a piece is overdue. It is also the interval at which a waiting piece checks a member.
 const HEDGE_AFTER: Duration = Duration::from_millis(400);

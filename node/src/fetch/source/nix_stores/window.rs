@@ -4,7 +4,6 @@
 //! limit on bytes in flight, is kept just large enough to use the network link fully.
 
 use std::collections::BTreeMap;
-use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -28,8 +27,6 @@ struct PieceWindowState {
     permits_issued: u64,
     /// The uncompressed bytes that may be in flight.
     limit: u64,
-    limit_min: u64,
-    limit_max: u64,
     replied_at: Option<Instant>,
 }
 
@@ -63,18 +60,12 @@ pub(super) struct PiecePermit {
 }
 
 impl PieceWindow {
-    /// Waits until the piece may be requested. `bounds` limit the window's size, in pieces. This is cancel safe.
-    pub(super) async fn acquire_permit(
-        self: &Arc<Self>,
-        piece: QueuedPiece,
-        bounds: RangeInclusive<u64>,
-    ) -> PiecePermit {
+    /// Waits until the piece may be requested. This is cancel safe.
+    pub(super) async fn acquire_permit(self: &Arc<Self>, piece: QueuedPiece) -> PiecePermit {
         let (sender, permit) = oneshot::channel();
         {
             let mut pieces = self.0.lock();
-            pieces.limit_min = bounds.start() * PIECE_LEN;
-            pieces.limit_max = bounds.end() * PIECE_LEN;
-            pieces.limit = pieces.limit.clamp(pieces.limit_min, pieces.limit_max);
+            pieces.limit = pieces.limit.max(LIMIT_MIN);
             pieces.waiting.push((piece, sender));
         }
         self.issue_permits();
@@ -171,9 +162,9 @@ impl PiecePermit {
         let target = DELAY_TARGET + 4 * round_trip;
         let is_half_full = 2 * pieces.bytes_in_flight() >= pieces.limit;
         if took < target && is_half_full {
-            pieces.limit = (pieces.limit + GROWTH * len).min(pieces.limit_max);
+            pieces.limit = (pieces.limit + GROWTH * len).min(PIECES_MAX * PIECE_LEN);
         } else if took > 2 * target {
-            pieces.limit = (pieces.limit - len).max(pieces.limit_min);
+            pieces.limit = (pieces.limit - len).max(LIMIT_MIN);
         }
     }
 }
@@ -185,7 +176,8 @@ impl Drop for PiecePermit {
     }
 }
 
-pub(super) const PIECES_MAX: u64 = TRANSFERS_PER_PEER_MAX as u64;
+const PIECES_MAX: u64 = TRANSFERS_PER_PEER_MAX as u64;
+const LIMIT_MIN: u64 = 2 * PIECE_LEN;
 /// A prompt piece adds this many times its length. That keeps pace with TCP's slow start, which quadruples its own
 /// window in the two round trips that a piece takes.
 const GROWTH: u64 = 3;
@@ -201,19 +193,16 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_prompt_reply_grows_the_window_to_four_pieces() {
+    async fn a_prompt_reply_grows_the_window_by_three_pieces() {
         let window = Arc::new(PieceWindow::default());
         let piece = QueuedPiece {
             priority: DownloadPriority::new(|| true),
             number: 0,
             len: PIECE_LEN,
         };
-        let take = || {
-            window
-                .acquire_permit(piece.clone(), 1..=PIECES_MAX)
-                .now_or_never()
-        };
-        let first = take().expect("room for one piece");
+        let take = || window.acquire_permit(piece.clone()).now_or_never();
+        let first = take().expect("room for two pieces");
+        let _second = take().expect("room for two pieces");
         assert!(take().is_none());
         first.record_reply(Duration::from_secs(60));
         let permits: Vec<_> = std::iter::from_fn(take).collect();
@@ -223,6 +212,13 @@ mod tests {
     #[tokio::test]
     async fn awaited_downloads_take_turns_before_those_that_are_ahead() {
         let window = &Arc::new(PieceWindow::default());
+        // This leaves room for one piece at a time.
+        let stalled = QueuedPiece {
+            priority: DownloadPriority::new(|| true),
+            number: 0,
+            len: PIECE_LEN,
+        };
+        let _stalled = window.acquire_permit(stalled).await;
         let mut waiting = FuturesUnordered::new();
         for (name, is_awaited) in [("ahead", false), ("a", true), ("b", true)] {
             let priority = DownloadPriority::new(move || is_awaited);
@@ -232,7 +228,7 @@ mod tests {
                     number,
                     len: PIECE_LEN,
                 };
-                waiting.push(async move { (name, window.acquire_permit(piece, 1..=1).await) });
+                waiting.push(async move { (name, window.acquire_permit(piece).await) });
             }
         }
         let mut order = Vec::new();
