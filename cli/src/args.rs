@@ -757,9 +757,6 @@ pub(crate) enum KeyCommand {
         cache: CacheName,
         /// The key or its name, as `key show` prints it
         key: String,
-        /// Also if members of an older version lose paths that cannot be fetched
-        #[arg(long)]
-        force: bool,
         #[command(flatten)]
         confirm: ConfirmArgs,
         #[command(flatten)]

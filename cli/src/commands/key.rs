@@ -49,7 +49,6 @@ pub(super) async fn run(context: &Context, subcommand: KeyCommand) -> Result<()>
         KeyCommand::Retire {
             cache,
             key,
-            force,
             confirm,
             json,
         } => {
@@ -57,7 +56,7 @@ pub(super) async fn run(context: &Context, subcommand: KeyCommand) -> Result<()>
             ui.confirm(*confirm, format_args!("End this key of \"{cache}\"? A Nix that trusts no newer one stops using the cache."))?;
             let request = KeyRetire {
                 key: key.clone(),
-                force: *force,
+                force: false,
             };
             let waiting = ui.wait("Signing paths again");
             let retired = client.retire_key(cache, &request).await?;

@@ -169,7 +169,7 @@ pub struct KeyImport {
 pub struct KeyRetire {
     /// The public key, or its name.
     pub key: String,
-    /// Retire the key even if paths that only it has signed cannot be fetched for re-signing, and so are lost.
+    /// Has no effect. The command line of 0.9.0 sends it.
     #[serde(default)]
     pub force: bool,
 }

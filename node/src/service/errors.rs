@@ -47,9 +47,7 @@ impl From<LogChangeError> for Failure {
                 Self::new(ErrorKind::Forbidden, error)
             }
             LogChangeError::OldOwner => Self::new(ErrorKind::Conflict, error),
-            LogChangeError::OutOfTouch | LogChangeError::NotInLog | LogChangeError::NoKey => {
-                Self::new(ErrorKind::Busy, error)
-            }
+            LogChangeError::NotInLog | LogChangeError::NoKey => Self::new(ErrorKind::Busy, error),
             LogChangeError::Commit(error) => error.into(),
             LogChangeError::Cache(error) => error.into(),
             LogChangeError::Store(error) => error.into(),

@@ -7,6 +7,7 @@ pub(crate) mod adopt_bucket;
 pub(crate) mod backup;
 pub(crate) mod cache_names;
 pub(crate) mod declared_config;
+mod fetch_all;
 pub(crate) mod first_sync;
 mod former_id;
 pub(crate) mod joining;

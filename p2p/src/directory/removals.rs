@@ -262,27 +262,6 @@ impl Directory {
         Ok(pushes.into_iter().collect())
     }
 
-    /// Builds a record that republishes a live path with the signatures that notes have added, for members that cannot
-    /// read notes. `None` if the path is not live.
-    pub fn renewal_record<L: LogStore>(
-        &self,
-        log: &L,
-        cache: CacheId,
-        hash: StorePathHash,
-    ) -> Result<Option<PathRecord>, LogError> {
-        let Some((_, mut record)) = self.path(log, cache, hash)? else {
-            return Ok(None);
-        };
-        // The path has outlived the removals that are known here.
-        let pushed_at = self.push_time(cache, hash, self.last_push(log, cache, hash)?);
-        record.origin = OriginalPush::Repeat(pushed_at);
-        let seen = self.seen_quarantine(cache, hash);
-        record.seen_quarantine = record.seen_quarantine.max(Some(seen));
-        record.renews = self.renewed_pushes(log, cache, hash)?;
-        self.fill_in_pushers(log, &mut record)?;
-        Ok(Some(record))
-    }
-
     /// The records that a removal at `now` must name, and the time of its tombstone.
     ///
     /// They include the pushes that live records renew, which another node may be renewing too,

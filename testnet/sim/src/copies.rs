@@ -62,8 +62,6 @@ pub enum Mutant {
     RejoinPushes,
     /// A removal only names records.
     NoTombstones,
-    /// A record with a new signature is a push.
-    RenewalPushes,
     /// A peer's answer is served unchecked.
     AcceptsAnyAnswer,
     /// Each path goes to members of its own.

@@ -35,10 +35,6 @@ pub(crate) enum LogChangeError {
     Orphaned,
     #[error(transparent)]
     Commit(#[from] CommitError),
-    #[error(
-        "this node has not heard of another member for a year: start one, or revoke those that are gone"
-    )]
-    OutOfTouch,
     #[error("the cache's newest key has not reached this node yet: try again")]
     NoKey,
     #[error("this cache is not in the log yet")]

@@ -12,14 +12,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_p2p::record::PathRecord;
 use attic_store::{CacheName, PathInfo, PublicKey, StorePathHash, TrustedKeys};
 
 use crate::caches::publish::SIGN_PAGE;
 use crate::caches::signatures::{is_signed, sign, without_signatures};
 use crate::caches::{Cache, SharedCache};
 use crate::cluster::replica::change_error::LogChangeError;
-use crate::cluster::replica::writer::{HasLogWriter, PendingCommit};
+use crate::cluster::replica::writer::HasLogWriter;
 use crate::jobs::context::{JobClusterParts, JobContext};
 use crate::jobs::keys::notes::write_notes;
 use crate::sys::clock::{until_next_idle_poll, until_next_second};
@@ -197,7 +196,6 @@ fn write_notes_page(
     let current = TrustedKeys::new([scan.key.clone()]);
     let former = former_keys(cache);
     let mut due = Vec::new();
-    let mut untrusted = Vec::new();
     for hash in hashes {
         if !is_owner && !cluster.parts.announcer.is_announced_here(cache.id, &hash) {
             continue;
@@ -214,30 +212,13 @@ fn write_notes_page(
                 .all(|info| info.nar_hash != own.info.nar_hash)
             && is_by(&former, cache, &own.info)
         {
-            if versions.is_empty() {
-                untrusted.push(hash);
-            }
             versions.push(own.info);
         }
         if !versions.iter().all(|info| is_by(&current, cache, info)) {
             due.extend(versions);
         }
     }
-    let writer = &cluster.parts.writer;
-    write_notes(writer, view, cache, due).wait()?;
-    // Members of older releases read no notes, so the `untrusted` paths get a complete new record for them. That is
-    // skipped after a long absence, when it could bring back a path whose removal this node has missed.
-    if view.has_legacy_member() && !view.may_have_missed_removals() {
-        let mut commit = PendingCommit::default();
-        for hash in untrusted {
-            let renewal =
-                view.read(|directory, log| directory.renewal_record(log, cache.id, hash))?;
-            if let Some(Ok(records)) = renewal.map(PathRecord::into_records) {
-                commit.add(writer.append_for(cache, records));
-            }
-        }
-        commit.wait()?;
-    }
+    write_notes(&cluster.parts.writer, view, cache, due).wait()?;
     Ok(())
 }
 

@@ -1,8 +1,7 @@
 //! Retires a cache's old signing keys: removes them from its settings, and their signatures from its paths.
 //!
 //! A path that only the old keys have signed would become unusable, so it is signed with the current key first. In a
-//! cluster, an owner of the cache does this by logging notes, which legacy members ignore. While there are such
-//! members, the path is also renewed: it gets a complete new record, which the owner may write only if it has the NAR.
+//! cluster, an owner of the cache does this by logging notes, for which it needs no NAR.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,15 +10,12 @@ use attic_p2p::record::{Record, SignatureNotes};
 use attic_store::{PublicKey, SecretKey, StorePathHash, TrustedKeys};
 use tokio::time::{Instant, timeout};
 
-use crate::caches::announced_nar::AnnouncedNar;
 use crate::caches::publish::SIGN_PAGE;
-use crate::caches::signatures::without_signatures;
 use crate::caches::{Cache, CacheError, SharedCache};
 use crate::cluster::directory::events::ClusterEvent;
 use crate::cluster::replica::change_error::LogChangeError;
-use crate::cluster::replica::writer::{HasLogWriter, LogWriter, PendingCommit};
+use crate::cluster::replica::writer::{HasLogWriter, LogWriter};
 use crate::jobs::context::{JobClusterParts, JobContext};
-use crate::jobs::keys::fetch_all::fetch_all;
 use crate::jobs::keys::notes::write_notes;
 use crate::jobs::keys::resign::is_by;
 use crate::local_node::LocalNode;
@@ -51,11 +47,8 @@ impl Worker for KeyRetirer {
                 continue;
             }
             // Every member runs this worker, but only an owner with the current key can retire, so others just skip it.
-            match retire_keys(jobs, cache, due, UnfetchablePathPolicy::LosePaths).await {
-                Ok(0) | Err(LogChangeError::NotOwner | LogChangeError::NoKey) => {}
-                Ok(paths) => {
-                    tracing::warn!(cache = %cache.name, paths, "members of an older version lose paths that no connected member has")
-                }
+            match retire_keys(jobs, cache, due).await {
+                Ok(()) | Err(LogChangeError::NotOwner | LogChangeError::NoKey) => {}
                 Err(error) => return Err(error),
             }
         }
@@ -69,27 +62,17 @@ impl Worker for KeyRetirer {
     }
 }
 
-/// What to do if older members need a new record of a path, but this node cannot fetch the path to write one.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum UnfetchablePathPolicy {
-    /// The keys are not retired.
-    KeepKeys,
-    /// The keys are retired, and older members lose the path until they are upgraded.
-    LosePaths,
-}
-
-/// Retires old keys of a cache now. Returns the number of paths that older members lose by that, or would lose.
+/// Retires old keys of a cache now.
 pub(crate) async fn retire_keys(
     jobs: &JobContext,
     cache: &Arc<Cache>,
     keys: Vec<PublicKey>,
-    if_unfetchable: UnfetchablePathPolicy,
-) -> Result<u64, LogChangeError> {
+) -> Result<(), LogChangeError> {
     let Some(shared) = SharedCache::from_cache(cache) else {
         let local = Arc::clone(&jobs.local);
         let cache = Arc::clone(cache);
         blocking(move || retire_local_keys(&local, &cache, &keys)).await?;
-        return Ok(0);
+        return Ok(());
     };
     let cluster = jobs.cluster.get().ok_or(LogChangeError::NoKey)?;
     let mut remaining = cache.own_keys.keys().to_vec();
@@ -104,24 +87,14 @@ pub(crate) async fn retire_keys(
         .blocking(SharedCacheKeyRetirer::check_rights)
         .await?;
     retirer.catch_up().await?;
-    let mut lost = 0;
     let mut after = None;
-    loop {
-        let page = retirer
-            .blocking(move |retirer| retirer.sign_page(after))
-            .await?;
-        let Some(last) = page.last() else {
-            break;
-        };
-        after = Some(*last);
-        if retirer.cluster.context.view.has_legacy_member() {
-            lost += retirer.renew_page(page).await?;
-        }
+    while let Some(last) = retirer
+        .blocking(move |retirer| retirer.sign_page(after))
+        .await?
+    {
+        after = Some(last);
     }
-    if lost == 0 || if_unfetchable == UnfetchablePathPolicy::LosePaths {
-        retirer.blocking(SharedCacheKeyRetirer::finish).await?;
-    }
-    Ok(lost)
+    retirer.blocking(SharedCacheKeyRetirer::finish).await
 }
 
 /// One retirement of `keys` from a shared cache. Its paths must first be signed with one of the `remaining_keys`.
@@ -160,11 +133,12 @@ impl SharedCacheKeyRetirer {
             .await
     }
 
-    /// Writes notes for the next page's paths that have a version that no remaining key has signed. Returns the page.
+    /// Writes notes for the next page's paths that have a version that no remaining key has signed. Returns the
+    /// page's last path, or `None` if there are no more.
     fn sign_page(
         &self,
         after: Option<StorePathHash>,
-    ) -> Result<Vec<StorePathHash>, LogChangeError> {
+    ) -> Result<Option<StorePathHash>, LogChangeError> {
         let view = &self.cluster.context.view;
         let page =
             view.with_directory(|directory| directory.paths(self.cache.id, after, SIGN_PAGE));
@@ -179,54 +153,7 @@ impl SharedCacheKeyRetirer {
             }
         }
         write_notes(self.writer(), view, &self.cache, due).wait()?;
-        Ok(page)
-    }
-
-    /// Renews a page, downloading the NARs that this needs. Returns the number of paths that could not be renewed.
-    async fn renew_page(self: &Arc<Self>, page: Vec<StorePathHash>) -> Result<u64, LogChangeError> {
-        let left = self.blocking(move |retirer| retirer.renew(page)).await?;
-        if left.is_empty() {
-            return Ok(0);
-        }
-        fetch_all(&self.cluster.paths, &self.cache, left.clone()).await;
-        let left = self.blocking(move |retirer| retirer.renew(left)).await?;
-        Ok(left.len() as u64)
-    }
-
-    /// Renews each path unless a full record, not just a note, has a remaining key's signature. Returns the failures.
-    fn renew(&self, hashes: Vec<StorePathHash>) -> Result<Vec<StorePathHash>, LogChangeError> {
-        let view = &self.cluster.context.view;
-        let mut left = Vec::new();
-        let mut commit = PendingCommit::default();
-        for hash in hashes {
-            let record_ids = view.dots(self.cache.id, &hash).into_iter();
-            let mut records = record_ids.filter_map(|id| view.path_at(id));
-            if records.any(|record| is_by(&self.remaining_keys, &self.cache, &record.info)) {
-                continue;
-            }
-            let Some(mut record) =
-                view.read(|directory, log| directory.renewal_record(log, self.cache.id, hash))?
-            else {
-                continue;
-            };
-            // After a long absence, a new record could bring back a path whose removal this node has missed.
-            if view.may_have_missed_removals() {
-                return Err(LogChangeError::OutOfTouch);
-            }
-            // The record entitles the cache's readers to the NAR, so it must not expose another cache's private copy.
-            let provenance = &self.cluster.paths.provenance;
-            if !provenance.may_reuse_whole_nar(&AnnouncedNar::of(&record)) {
-                left.push(hash);
-                continue;
-            }
-            record.info = without_signatures(&self.cache, &record.info, &self.keys);
-            match record.into_records() {
-                Ok(records) => commit.add(self.writer().append_for(&self.cache, records)),
-                Err(_) => left.push(hash),
-            }
-        }
-        commit.wait()?;
-        Ok(left)
+        Ok(page.last().copied())
     }
 
     /// Tells the members that the keys have ended, and removes them from the local paths and the cache's settings.

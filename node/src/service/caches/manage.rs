@@ -14,7 +14,7 @@ use crate::api::{CachePatch, CacheView, ErrorKind, KeyRetire};
 use crate::auth::Caller;
 use crate::caches::announce::ClusterPublishing;
 use crate::caches::{Cache, CacheError, SharedCache, generate_key, patched_settings};
-use crate::jobs::keys::retire::{UnfetchablePathPolicy, retire_keys};
+use crate::jobs::keys::retire::retire_keys;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::service::errors::add_admin_hint;
@@ -275,11 +275,11 @@ fn refuse_ended(services: &Services, key: &PublicKey) -> Result<(), CacheError> 
     services.local.caches.refuse_ended(key)
 }
 
-/// Retires the old key that `key` gives by name or in full. With `force`, it does so even if paths are lost.
+/// Retires the old key that `key` gives by name or in full.
 pub(crate) async fn retire_key(
     services: &Arc<Services>,
     name: &CacheName,
-    KeyRetire { key, force }: KeyRetire,
+    KeyRetire { key, .. }: KeyRetire,
 ) -> Result<Arc<Cache>, Failure> {
     let cache = find_cache(services, name)?;
     let is_named = |old: &PublicKey| old.name() == key.trim() || old.to_string() == key.trim();
@@ -296,24 +296,9 @@ pub(crate) async fn retire_key(
     let checked = Arc::clone(&cache);
     let owned = services.blocking(move |services| require_ownership(services, &checked).map(drop));
     owned.await?;
-    let if_unfetchable = if force {
-        UnfetchablePathPolicy::LosePaths
-    } else {
-        UnfetchablePathPolicy::KeepKeys
-    };
-    match retire_keys(&services.jobs, &cache, keys, if_unfetchable).await? {
-        paths @ 1.. if !force => Err(Failure::new(
-            ErrorKind::Conflict,
-            format!(
-                "members of an older version would lose paths that only this key has signed ({paths}): start \
-                 the members that have them, upgrade the older ones, or go on with --force"
-            ),
-        )),
-        _ => {
-            wait_for_key_journal(services).await;
-            find_cache(services, name)
-        }
-    }
+    retire_keys(&services.jobs, &cache, keys).await?;
+    wait_for_key_journal(services).await;
+    find_cache(services, name)
 }
 
 /// Returns the id and cluster of a shared cache that this node owns, or `None` for a local cache.

@@ -11,12 +11,12 @@ use crate::api::failure::Failure;
 use crate::caches::CacheError;
 use crate::cluster::caches::steps::ApplyStep;
 use crate::cluster::replica::writer::HasLogWriter;
-use crate::jobs::keys::fetch_all::fetch_all;
 use crate::jobs::keys::retire::retire_local_keys;
 use crate::local_node::LocalNode;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::service::members::admins::require_admin;
+use crate::service::members::fetch_all::fetch_all;
 use crate::service::members::membership::{detach, found_cluster};
 
 /// Fetches all paths, leaves the old cluster, signs the paths with new keys, and founds a new cluster with the caches.

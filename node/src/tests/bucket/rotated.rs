@@ -1,7 +1,7 @@
 //! Tests the bucket's paths and garbage collection after the cache's signing key has changed.
 
 use attic_p2p::ids::RecordId;
-use attic_p2p::record::Record;
+use attic_p2p::record::{OriginalPush, Record};
 use attic_store::StorePathHash;
 use attic_store::bucket::memory::MemoryBucket;
 use serde_json::{Value, json};
@@ -23,15 +23,20 @@ async fn with_small_packs() -> (TestKeeper, Vec<StorePathHash>) {
     (keeper, paths)
 }
 
-/// Writes new records, as for an older member when a key ends. Returns the previous ones.
+/// Writes new records, as versions up to 0.9.0 did when a key ended. Returns the previous ones.
 async fn renew(keeper: &TestKeeper, paths: &[StorePathHash]) -> Vec<Vec<RecordId>> {
     let before = paths.iter().map(|path| keeper.dots(path)).collect();
     let view = keeper.member.cluster().view.clone();
     let mut records = Vec::new();
     for path in paths {
-        let renewal =
-            view.read(|directory, log| directory.renewal_record(log, keeper.cache(), *path));
-        records.push(Record::Path(renewal.unwrap().unwrap()));
+        let cache = keeper.cache();
+        let renewal = view.read(|directory, log| {
+            let (_, mut record) = directory.path(log, cache, *path).unwrap().unwrap();
+            record.origin = OriginalPush::Repeat(record.pushed_at());
+            record.renews = directory.renewed_pushes(log, cache, *path).unwrap();
+            record
+        });
+        records.push(Record::Path(renewal));
     }
     keeper.member.append(records).await;
     keeper.member.cluster().parts.writer.written().await;

@@ -279,7 +279,7 @@ impl PrivateClusterFixture {
                 admin
                     .post(&format!("/caches/{VAULT}/key/rotate"), json!({}))
                     .await;
-                let retire = json!({ "key": VAULT_KEY, "force": true });
+                let retire = json!({ "key": VAULT_KEY });
                 admin
                     .post(&format!("/caches/{VAULT}/key/retire"), retire)
                     .await;

@@ -8,7 +8,7 @@ use attic_p2p::record::{OriginalPush, PathRemovalRecord, Record};
 
 use crate::copies::member::{IN_MEMORY, MemberRunState, SimulatedMember};
 use crate::copies::path::SimulatedPath;
-use crate::copies::{CopySimulation, Mutant, OWNER};
+use crate::copies::{CopySimulation, Mutant};
 
 impl CopySimulation {
     /// `at` fetches all logs of `from`, who learns nothing.
@@ -68,20 +68,14 @@ impl CopySimulation {
                     _ => {}
                 }
             }
-            for path in &paths {
-                self.path_changed(at, *path);
+            for path in paths {
+                self.path_changed(at, path);
             }
             if is_everything {
                 self.everything_changed(at);
-                paths.extend(self.paths.iter().copied());
             }
             for cache in caches {
                 self.sign_again(at, cache);
-            }
-            if at == OWNER {
-                for path in paths {
-                    self.renew_late_push(path);
-                }
             }
         }
     }

@@ -1,15 +1,13 @@
 //! Rotates and ends signing keys in the copy simulation. Grants are not modelled: a member has all keys it knows of.
 
 use attic_p2p::ids::CacheId;
-use attic_p2p::record::{
-    AddedPathSignatures, CacheConfig, OriginalPush, PathRecord, Record, SignatureNotes,
-};
+use attic_p2p::record::{AddedPathSignatures, CacheConfig, PathRecord, Record, SignatureNotes};
 use attic_p2p::signed::Signed;
 use attic_store::{PublicKey, SecretKey};
 
 use crate::copies::member::{IN_MEMORY, is_by};
 use crate::copies::path::SimulatedPath;
-use crate::copies::{CopySimulation, Mutant, OWNER, SigningKeys};
+use crate::copies::{CopySimulation, OWNER, SigningKeys};
 
 impl SigningKeys {
     pub(super) fn new() -> SigningKeys {
@@ -53,7 +51,7 @@ impl CopySimulation {
         if let Some(old) = config.public_keys.get(1).cloned() {
             self.log_step(format!("{} ends", old.name()));
             config.drop_key(&old);
-            self.prepare_end(&config, &old);
+            self.prepare_end(cache, &old);
         } else {
             let key = self.keys.generate();
             self.log_step(format!("{cache} rotates to {}", key.name()));
@@ -63,54 +61,18 @@ impl CopySimulation {
         self.members[OWNER].append(vec![record]);
     }
 
-    /// Signs the paths that would end with `old`. `next` is the configuration without it.
-    fn prepare_end(&mut self, next: &CacheConfig, old: &PublicKey) {
-        let cache = next.genesis.cache_id();
+    /// Signs the paths that would end with `old`.
+    fn prepare_end(&mut self, cache: CacheId, old: &PublicKey) {
         for from in self.running() {
             self.fetch_logs(OWNER, from);
         }
         self.sign_again(OWNER, cache);
-        let renewals = self
-            .paths_of(cache)
-            .into_iter()
-            .filter_map(|path| self.renewal(next, path));
-        let mut records: Vec<Record> = renewals.map(Record::Path).collect();
         let ended_keys = vec![old.name().to_owned()];
-        records.push(Record::Notes(SignatureNotes {
+        self.members[OWNER].append(vec![Record::Notes(SignatureNotes {
             cache,
             ended_keys,
             paths: Vec::new(),
-        }));
-        self.members[OWNER].append(records);
-    }
-
-    /// A member that has missed the end of a key pushes with it, and adds only a note afterwards.
-    pub(super) fn renew_late_push(&mut self, path: SimulatedPath) {
-        if let Some(record) = self.renewal(self.members[OWNER].config(path), path) {
-            self.members[OWNER].append(vec![Record::Path(record)]);
-        }
-    }
-
-    /// The record that an older member needs if no record of a path has a key of `next`.
-    fn renewal(&self, next: &CacheConfig, path: SimulatedPath) -> Option<PathRecord> {
-        let owner = &self.members[OWNER];
-        let records = owner.records(path);
-        let is_readable = records
-            .iter()
-            .any(|record| next.public_keys.iter().any(|key| is_by(key, record)));
-        if is_readable || !self.has_older() {
-            return None;
-        }
-        let renewal = owner
-            .directory()
-            .renewal_record(&owner.logs.log, path.cache, path.hash);
-        let mut record = renewal.expect(IN_MEMORY)?;
-        self.keys.sign(next, &mut record);
-        if self.has_mutant(Mutant::RenewalPushes) {
-            record.origin = OriginalPush::Push(self.now);
-            record.renews.clear();
-        }
-        Some(record)
+        })]);
     }
 
     /// Signs with the current key: the owner all paths, and any other member those pushed to it.

@@ -43,7 +43,6 @@ const MUTANTS: &[(Mutant, Invariant, u64)] = &[
     (Mutant::PromisesWithoutRoom, Invariant::TrafficStops, 1),
     (Mutant::RejoinPushes, Invariant::NothingComesBack, 10),
     (Mutant::NoTombstones, Invariant::NothingComesBack, 0),
-    (Mutant::RenewalPushes, Invariant::NothingComesBack, 10),
     (Mutant::AcceptsAnyAnswer, Invariant::NothingComesBack, 1),
     (Mutant::PlacesByPath, Invariant::ClosuresStayWhole, 0),
     (

@@ -50,13 +50,6 @@ impl DirectoryView {
             .all(|member| member.node == self.me)
     }
 
-    /// Returns whether a member's release is too old to write a presence, or to read re-signing and removal records.
-    pub(crate) fn has_legacy_member(&self) -> bool {
-        let directory = self.directory();
-        let mut members = directory.current_members().map(|member| member.node);
-        members.any(|node| node != self.me && directory.presence(node).is_none())
-    }
-
     /// Returns former members and their self-reported departure times.
     pub(crate) fn former_members(&self) -> Vec<(Certificate, UnixTime)> {
         let now = UnixTime(unix_now());

@@ -1,5 +1,5 @@
 //! Downloads paths of a cache that the cluster shares into the local store. A node needs their contents before it can
-//! announce them to the other members itself, as when it retires a signing key or founds the cluster anew.
+//! announce them to the other members itself, as when it founds the cluster anew.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use crate::fetch::source::cluster_path::ClusterPathFetcher;
 use crate::sys::task::blocking;
 
 /// Downloads the paths that are not stored yet, and skips failures. Returns the paths that are stored afterwards.
-pub(crate) async fn fetch_all(
+pub(super) async fn fetch_all(
     paths: &Arc<ClusterPathFetcher>,
     cache: &SharedCache,
     mut hashes: Vec<StorePathHash>,
