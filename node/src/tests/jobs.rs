@@ -162,7 +162,7 @@ async fn a_job_pushes_a_path_that_is_on_a_laptop_but_not_on_the_server() {
     site.office.admit(&server, "*", &["main"]).await;
     let cluster = site.job.cluster();
     until("the job knows the server and the holder", || {
-        let members = cluster.parts.promises.copy_counter(announced.cache).members;
+        let members = cluster.parts.promises.cache_members(announced.cache);
         members.servers() == [server.id()]
             && members.is_available(server.id())
             && !cluster.finder.holders(&announced.nar).is_empty()

@@ -1,28 +1,42 @@
 //! Requests from a member without read access. Uses full nodes on loopback.
 
 use attic_p2p::ids::CacheId;
+use attic_p2p::record::NarTag;
 use attic_store::StorePathHash;
 use serde_json::json;
 use tokio::task::spawn_blocking;
 
 use crate::caches::announced_nar::AnnouncedNar;
-use crate::cluster::network::query::{PeerQuery, PeerReply};
+use crate::cluster::network::path_version::PathVersion;
+use crate::cluster::network::query::{KeepPathsRequest, PeerQuery, PeerReply};
 use crate::tests::member::founder_reader_outsider;
 use crate::tests::world::{generous_deadline, noise, until};
+
+/// Requests that the receiver fetches and keeps the path `hash`, with this NAR.
+pub(super) fn keep_query(
+    cache: CacheId,
+    hash: StorePathHash,
+    announced: &AnnouncedNar,
+) -> PeerQuery {
+    let nar = NarTag::of(&announced.nar);
+    PeerQuery::Keep(KeepPathsRequest {
+        cache,
+        versions: vec![PathVersion { hash, nar }],
+        is_handover: false,
+        frontiers: Vec::new(),
+    })
+}
 
 #[tokio::test(flavor = "multi_thread")]
 async fn private_paths_look_absent_to_outsiders() {
     let ([founder, reader, outsider], cache) = founder_reader_outsider().await;
-    let (present, _) = founder.publish("vault", 1, noise("secret", 50_000)).await;
+    let (present, secret) = founder.publish("vault", 1, noise("secret", 50_000)).await;
     let absent = StorePathHash::from_bytes([9; 20]);
     let paths = |hash| PeerQuery::Paths {
         cache,
         hashes: vec![hash],
     };
-    let fetch_query = |hash| PeerQuery::LegacyFetchPaths {
-        cache,
-        hashes: vec![hash],
-    };
+    let fetch_query = |hash| keep_query(cache, hash, &secret);
     let reply = reader.send_query(&founder, paths(present)).await;
     let Some(PeerReply::Paths(reply)) = PeerReply::decode(&reply) else {
         panic!("no answer");

@@ -14,6 +14,7 @@ use crate::cluster::directory::provenance::{PeerAccessControl, PeerChunkAccess};
 use crate::cluster::network::query::{PeerQuery, PeerReply};
 use crate::metrics::Origin;
 use crate::tests::member::{TestMember, with_writing_outsider};
+use crate::tests::private::keep_query;
 use crate::tests::world::{noise, path_info, until};
 
 impl TestMember {
@@ -115,14 +116,11 @@ async fn a_forged_record_opens_no_private_nar() {
     for victim in [&founder, &reader] {
         victim.until_known(den, &forged).await;
         assert!(outsider.is_refused(victim, &lie).await);
-        let fetch_query = PeerQuery::LegacyFetchPaths {
-            cache: den,
-            hashes: vec![forged],
-        };
+        let fetch_query = keep_query(den, forged, &lie);
         let reply = PeerReply::decode(&outsider.send_query(victim, fetch_query).await);
         assert_eq!(
             reply,
-            Some(PeerReply::LegacyFetchPaths { accepted: 1 }),
+            Some(PeerReply::Keep(vec![KeepReply::Working])),
             "it tries"
         );
         assert!(outsider.is_refused(victim, &lie).await, "while it tries");

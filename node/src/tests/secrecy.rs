@@ -401,14 +401,6 @@ fn queries(cache: CacheId, secret: &PrivateFixture, token: &str) -> Vec<PeerQuer
             cache,
             hashes: hashes(),
         },
-        PeerQuery::LegacyFetchPaths {
-            cache,
-            hashes: hashes(),
-        },
-        PeerQuery::LegacyPromise {
-            cache,
-            hashes: hashes(),
-        },
         PeerQuery::Countersign {
             cache,
             hashes: hashes(),
@@ -501,7 +493,9 @@ fn queries(cache: CacheId, secret: &PrivateFixture, token: &str) -> Vec<PeerQuer
         PeerQuery::Peers,
         PeerQuery::ClusterKey,
         PeerQuery::IsAdmin,
-        PeerQuery::IsLeaving,
+        PeerQuery::Unused2,
+        PeerQuery::Unused7,
+        PeerQuery::Unused18,
         PeerQuery::WatchPushes,
         PeerQuery::Pushing,
     ]

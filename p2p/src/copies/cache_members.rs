@@ -117,6 +117,10 @@ impl CacheMembers {
             if !directory.is_current(node) || is_temporary || !may_read {
                 continue;
             }
+            // Without a heartbeat, nothing tells whether an absent member will return.
+            if presence.is_none() && !cache_members.is_connected(node) {
+                continue;
+            }
             // `abs_diff` also catches a time far in the future, which comes from a wrong clock.
             let is_silent = presence.is_some_and(|presence| {
                 presence.at.0.abs_diff(local_state.now.0) > LAPSE_AFTER.as_secs()
@@ -151,12 +155,6 @@ impl CacheMembers {
         member.is_some_and(|member| !member.has_lapsed)
     }
 
-    /// Returns whether `node` is a *legacy* member, whose older release logs neither heartbeats nor promises.
-    pub fn is_legacy(&self, node: NodeId) -> bool {
-        let member = self.members.get(&node);
-        node != self.me && member.is_some_and(|member| member.presence.is_none())
-    }
-
     pub(super) fn policy(&self, node: NodeId) -> CopyPolicy {
         if node == self.me {
             return self.own_policy;
@@ -179,36 +177,31 @@ impl CacheMembers {
         self.members.get(&node)?.presence
     }
 
-    pub fn may_both_write(&self, node: NodeId) -> bool {
+    pub(super) fn may_both_write(&self, node: NodeId) -> bool {
         let member = self.members.get(&node);
         self.may_write && member.is_some_and(|member| member.may_write)
     }
 
-    /// Collects the copies of a version. `legacy` lists the legacy members that have confirmed a copy.
+    /// Collects the promises for a version that count.
     pub fn copies(
         &self,
         directory: &Directory,
-        hash: &StorePathHash,
+        hash: StorePathHash,
         nar: NarTag,
-        legacy: &[NodeId],
     ) -> PromisedCopies {
-        let version = VersionTag::new(hash, nar);
-        let legacy = legacy.iter().copied().filter(|node| self.is_legacy(*node));
-        let all = directory.promisers(self.cache, version).chain(legacy);
-        let promised_by = all.filter(|node| self.is_counted(*node)).collect();
+        let promisers = directory.promisers(self.cache, VersionTag::new(&hash, nar));
         PromisedCopies {
-            hash: *hash,
+            hash,
             nar,
-            promised_by,
+            promised_by: promisers.filter(|node| self.is_counted(*node)).collect(),
         }
     }
 
-    /// Returns whether another member has promised a version of a path. A legacy member need only announce the NAR.
+    /// Returns whether another member has promised a version of a path.
     pub fn is_kept_by_another(&self, directory: &Directory, hash: StorePathHash) -> bool {
         directory.versions(self.cache, hash).into_iter().any(|nar| {
-            let copies = self.copies(directory, &hash, nar, &[]);
+            let copies = self.copies(directory, hash, nar);
             copies.promised_by.iter().any(|node| *node != self.me)
-                || self.count_legacy_holders(directory, nar) > 0
         })
     }
 
@@ -289,10 +282,5 @@ impl CacheMembers {
     ) -> bool {
         let mut dots = directory.dots_of_version(self.cache, hash, nar).into_iter();
         dots.any(|dot| directory.is_durable(dot))
-    }
-
-    pub fn count_legacy_holders(&self, directory: &Directory, nar: NarTag) -> usize {
-        let holders = directory.holders(nar).into_iter();
-        holders.filter(|node| self.is_legacy(*node)).count()
     }
 }

@@ -204,11 +204,9 @@ fn plan_copies(path: &PathPlanInputs) -> Vec<PathAction> {
 
 /// Returns whether this node is responsible for requesting copies of a version that has too few.
 ///
-/// Every member that stores the version is. Another member is if it can fetch the version, and either has
-/// `copies = "all"` or knows that only members of an older release have it.
+/// Every member that stores the version is. Another member is if it can fetch the version, and has `copies = "all"`.
 pub fn should_request_copies(shortfall: &ShortfallReasons, is_stored: bool) -> bool {
-    is_stored
-        || (shortfall.is_in_reach && (shortfall.is_missed_here || shortfall.is_only_on_legacy))
+    is_stored || (shortfall.is_in_reach && shortfall.is_missed_here)
 }
 
 /// Build logs and realisations are stored on the members that promise their path. A link to debug information

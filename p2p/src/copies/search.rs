@@ -73,7 +73,7 @@ impl CacheMembers {
         let mut holders = directory.holders(copies.nar);
         if goal == SearchGoal::Repair && directory.is_shared_nar(self.cache, copies.nar) {
             // Several paths have this NAR. Preferring members that store it for another would split this one's closure.
-            holders.retain(|node| *node == self.me || self.is_legacy(*node));
+            holders.retain(|node| *node == self.me);
         }
         let willing = self.members.keys().copied().filter(|node| {
             let may_take =
@@ -94,8 +94,6 @@ impl CacheMembers {
                 self.is_paused(*node),
                 !holders.contains(node),
                 prefers_near.then(|| self.tier(*node)),
-                // Legacy members come last, because others cannot see their copies.
-                self.is_legacy(*node),
             )
         });
         order

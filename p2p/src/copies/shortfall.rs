@@ -16,8 +16,6 @@ pub struct ShortfallReasons {
     pub is_under_replicated: bool,
     /// Whether this node keeps all paths, but has not promised this one.
     pub is_missed_here: bool,
-    /// Whether only legacy members have it, and too few. Those repair only their own pushes.
-    pub is_only_on_legacy: bool,
     /// Whether this node has the version, or can fetch it now.
     pub is_in_reach: bool,
 }
@@ -45,8 +43,6 @@ impl CacheMembers {
             nar,
             is_under_replicated,
             is_missed_here,
-            is_only_on_legacy: copies.promised_by.iter().all(|node| self.is_legacy(*node))
-                && (1..self.target_copies()).contains(&self.count_legacy_holders(directory, nar)),
             is_in_reach: self.is_in_reach(directory, hash, nar),
         })
     }

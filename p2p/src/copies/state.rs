@@ -248,16 +248,15 @@ impl CacheMembers {
             && others().any(|node| may_take(node) && (!self.may_write || self.may_both_write(node)))
     }
 
-    /// Returns the rival's availability. Legacy members cannot promise, so their announced copies count.
+    /// Returns the rival's availability.
     pub fn rival(
         &self,
         directory: &Directory,
         hash: StorePathHash,
         nar: NarTag,
     ) -> RivalAvailability {
-        let promisers = self.copies(directory, &hash, nar, &[]).promised_by;
-        let copies = promisers.iter().filter(|node| **node != self.me).count()
-            + self.count_legacy_holders(directory, nar);
+        let promisers = self.copies(directory, hash, nar).promised_by;
+        let copies = promisers.iter().filter(|node| **node != self.me).count();
         let others = self.members.keys().filter(|node| **node != self.me).count();
         let is_in_bucket = self.is_durable(directory, hash, nar);
         let is_in_reach = self.is_in_reach(directory, hash, nar);

@@ -436,7 +436,6 @@ fn state(status: Option<&PathStatus>, conditions: &[PathCondition]) -> PathPlanI
                     nar: own_nar(),
                     is_under_replicated: is(PathCondition::LacksCopies),
                     is_missed_here: is(PathCondition::KeepsAll),
-                    is_only_on_legacy: false,
                     is_in_reach: !is(PathCondition::OthersOff),
                 })
             }

@@ -5,10 +5,6 @@
 //!
 //! From the seed [`TROUBLES_FROM`] on, disks fill, a bucket loses objects or goes, and machines push
 //! their earlier builds unattended.
-//!
-//! An older version cannot keep the invariants with a stale view. So logs are exchanged before a
-//! handover from or to the older member, and with the owner before and after a removal by it.
-//! It never loses power, and in its clusters all members write and a path has one build.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -211,7 +207,7 @@ struct SigningKeys(Vec<SecretKey>);
 type InvariantResult = Result<(), (Invariant, String)>;
 
 impl CopySimulation {
-    /// One of three clusters has an older member. In another, the paths of one cache expire.
+    /// In one of three clusters, the paths of one cache expire.
     fn new(seed: u64, mutant: Option<Mutant>) -> CopySimulation {
         let credentials = ClusterCredentials::new(seed);
         let keys = SigningKeys::new();
@@ -250,10 +246,9 @@ impl CopySimulation {
         };
         for at in 0..MEMBERS {
             let mut member = world.new_member();
-            member.is_older = at == OLDER && seed % 3 == 1;
             member.policy = match world.random.below(8) {
-                0 if !member.is_older => CopyPolicy::All,
-                1 | 2 if at > OLDER => CopyPolicy::Own,
+                0 => CopyPolicy::All,
+                1 | 2 if at >= FIRST_CAPPED => CopyPolicy::Own,
                 _ => CopyPolicy::Some,
             };
             world.members.push(member);
@@ -280,10 +275,6 @@ impl CopySimulation {
             _ => None,
         };
         member
-    }
-
-    fn has_older(&self) -> bool {
-        self.members[OLDER].is_older
     }
 
     /// The policy that a member announces and acts on.
@@ -325,8 +316,8 @@ pub const TROUBLES_FROM: u64 = 1000;
 const MEMBERS: usize = 5;
 /// The member that owns the caches and revokes members. It always runs.
 const OWNER: usize = 0;
-/// The member that may be of an older version. Those after it always get a size cap.
-const OLDER: usize = 2;
+/// This member and those after it always get a size cap.
+const FIRST_CAPPED: usize = 3;
 const REPLICAS: usize = 2;
 const NUMBERS: usize = 6;
 /// The size of every path, in bytes.

@@ -1,7 +1,8 @@
 //! Defines the wire format of the requests between members, and of their replies.
 //!
 //! **Shape**: postcard, which encodes variants and fields by position, so their order must not change. An unknown
-//! request gets no reply, which the sender treats as a failure. The hash of a path is the hash part of its name.
+//! request gets no reply, which the sender treats as a failure. A variant named `Unused…` keeps the position of one that
+//! only programs before 0.9.0 needed. The hash of a path is the hash part of its name.
 
 use std::fmt::Display;
 
@@ -34,11 +35,7 @@ pub(crate) enum PeerQuery {
         cache: CacheId,
         hashes: Vec<StorePathHash>,
     },
-    /// Requests that the peer fetches these paths. Only releases that predate [`KeepPathsRequest`] send or get it.
-    LegacyFetchPaths {
-        cache: CacheId,
-        hashes: Vec<StorePathHash>,
-    },
+    Unused2,
     /// Requests the renewal of an expiring or expired certificate.
     Renew {
         /// The sender's current signed certificate, in wire form.
@@ -50,11 +47,7 @@ pub(crate) enum PeerQuery {
     Pull(NarPullRequest),
     /// Requests the peer's time, in Unix seconds.
     Clock,
-    /// Requests that the peer keeps at most [`HASHES_MAX`] paths that it has. Only older releases send or get it.
-    LegacyPromise {
-        cache: CacheId,
-        hashes: Vec<StorePathHash>,
-    },
+    Unused7,
     /// Requests that the peer signs and publishes a path that was pushed to the sender.
     Sign(SignRequest),
     /// Requests the paths that a token's subject has pushed to the peer.
@@ -67,7 +60,10 @@ pub(crate) enum PeerQuery {
         hashes: Vec<StorePathHash>,
     },
     /// Requests a build log or a realisation. Older releases do not reply.
-    Blob { cache: CacheId, key: String },
+    Blob {
+        cache: CacheId,
+        key: String,
+    },
     /// Queries the Nix store that the peer shares.
     Store(NixStoreQuery),
     /// Requests a path record that was too long for its [`SignRequest`], by BLAKE3 hash. Older releases do not reply.
@@ -78,8 +74,7 @@ pub(crate) enum PeerQuery {
     IsAdmin,
     /// Requests that an administrator gives the sender the rights of this ticket.
     Redeem(SecretText),
-    /// Queries whether the peer is about to leave the cluster.
-    IsLeaving,
+    Unused18,
     /// Reports which derivations the sender is building, and the reply does the same, so that none is built twice.
     Claims(ClaimReport),
     /// Requests that the peer keeps paths, and fetches those that it is missing.
@@ -145,18 +140,14 @@ pub(crate) enum PeerReply {
     Sync(Bytes),
     /// For each requested hash, the encoded path record, if there is one.
     Paths(Vec<Option<Bytes>>),
-    /// The number of paths accepted for replication.
-    LegacyFetchPaths {
-        accepted: u32,
-    },
+    Unused2,
     /// The renewed signed certificate, in wire form, or `None` if it is not due or the peer cannot issue one.
     Renew(Option<Bytes>),
     /// At most [`PEERS_MAX`] peers.
     Peers(Vec<PeerAddresses>),
     Pull(NarPartReply),
     Clock(u64),
-    /// For each path, whether it will be kept.
-    LegacyPromise(Vec<bool>),
+    Unused7,
     Sign(SignReply),
     /// A sorted page of paths.
     PushedBy(Vec<StorePathHash>),
@@ -171,7 +162,7 @@ pub(crate) enum PeerReply {
     IsAdmin(bool),
     /// Whether the rights were changed. A ticket that the sender has used before does not change them.
     Redeem(Result<bool, AdmissionRefusal>),
-    IsLeaving(bool),
+    Unused17,
     Claims(ClaimReport),
     /// The peer's decision for each path.
     Keep(Vec<KeepReply>),
@@ -252,8 +243,6 @@ impl PeerQuery {
         let query = postcard::from_bytes(bytes).ok()?;
         let is_within_limits = match &query {
             Self::Paths { hashes, .. }
-            | Self::LegacyFetchPaths { hashes, .. }
-            | Self::LegacyPromise { hashes, .. }
             | Self::Store(NixStoreQuery::Paths { hashes, .. })
             | Self::Countersign { hashes, .. } => hashes.len() <= HASHES_MAX,
             Self::Keep(KeepPathsRequest { versions, .. }) | Self::InBucket { versions, .. } => {
@@ -427,11 +416,6 @@ mod tests {
             query(make(vec![hash]), &format!("{tag}{one}01{two}"));
         };
         of_paths("01", &|hashes| PeerQuery::Paths { cache, hashes });
-        of_paths("02", &|hashes| PeerQuery::LegacyFetchPaths {
-            cache,
-            hashes,
-        });
-        of_paths("07", &|hashes| PeerQuery::LegacyPromise { cache, hashes });
         of_paths("0b", &|hashes| PeerQuery::Countersign { cache, hashes });
         query(PeerQuery::Sync(ab()), "00026162");
         query(PeerQuery::Renew { certificate: ab() }, "03026162");
@@ -484,7 +468,6 @@ mod tests {
         };
         reply(PeerReply::Sync(ab()), "00026162");
         reply(PeerReply::Paths(vec![None, Some(ab())]), "01020001026162");
-        reply(PeerReply::LegacyFetchPaths { accepted: 300 }, "02ac02");
         reply(PeerReply::Renew(None), "0300");
         reply(PeerReply::Renew(Some(ab())), "0301026162");
         let peers = PeerReply::Peers(vec![peer()]);
@@ -502,7 +485,6 @@ mod tests {
             "050200",
         );
         reply(PeerReply::Clock(300), "06ac02");
-        reply(PeerReply::LegacyPromise(vec![true, false]), "07020100");
         reply(PeerReply::Sign(SignReply::Working), "0800");
         reply(PeerReply::Sign(SignReply::Signed(ab())), "0801026162");
         reply(
@@ -615,7 +597,6 @@ mod tests {
             (PeerQuery::ClusterKey, "0f".into()),
             (PeerQuery::IsAdmin, "10".into()),
             (PeerQuery::Redeem(SecretText(ab())), "11026162".into()),
-            (PeerQuery::IsLeaving, "12".into()),
             (
                 PeerQuery::Keep(keep),
                 format!("14{one}01{two}{}0100", &three[..16]),
@@ -654,7 +635,6 @@ mod tests {
             (PeerReply::ClusterKey(Some(SecretText(ab()))), "0e01026162"),
             (PeerReply::IsAdmin(true), "0f01"),
             (PeerReply::Redeem(Ok(true)), "100001"),
-            (PeerReply::IsLeaving(true), "1101"),
             (PeerReply::Keep(vec![KeepReply::Promised]), "130100"),
             (PeerReply::WatchPushes(true), "1801"),
             (PeerReply::Pushing, "19"),
@@ -734,7 +714,7 @@ mod tests {
     fn any_bytes_are_read_or_refused() {
         let cache = CacheId::from_bytes([1; 16]);
         let hashes = vec![StorePathHash::from_bytes([2; 20]); 3];
-        let bytes = PeerQuery::LegacyFetchPaths { cache, hashes }.encode();
+        let bytes = PeerQuery::Paths { cache, hashes }.encode();
         for len in 0..bytes.len() {
             assert_eq!(PeerQuery::decode(&bytes.slice(..len)), None, "{len}");
         }

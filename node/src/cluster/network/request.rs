@@ -45,7 +45,7 @@ pub(crate) struct SendPolicy {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RetryRule {
     Never,
-    /// Retries if a busy member has dropped the request. Older members drop unknown requests in the same way.
+    /// Retries if a busy member has dropped the request.
     IfDropped,
     /// Retries twice after any failure, because giving up would waste a lot of work.
     Twice,
@@ -330,46 +330,6 @@ request! {
     ReportDamagedPacks => (), DIALING;
     send ReportDamagedPacks(packs) => PeerQuery::Damaged(packs);
     receive PeerReply::Damaged => ();
-}
-
-/// Requests that an older member fetches paths. The response is how many it accepts, counted from the first.
-pub(crate) struct LegacyCopyRequest {
-    pub(crate) cache: CacheId,
-    pub(crate) hashes: Vec<StorePathHash>,
-}
-request! {
-    LegacyCopyRequest => u32, CONNECTED_ONLY;
-    send LegacyCopyRequest { cache, hashes } => PeerQuery::LegacyFetchPaths { cache, hashes };
-    receive PeerReply::LegacyFetchPaths { accepted } => accepted;
-}
-
-/// Requests that an older member keeps paths. The response tells for each path whether it will.
-pub(crate) struct LegacyPromisePaths {
-    pub(crate) cache: CacheId,
-    pub(crate) hashes: Vec<StorePathHash>,
-}
-request! {
-    LegacyPromisePaths => Vec<bool>, CONNECTED_ONLY;
-    send LegacyPromisePaths { cache, hashes } => PeerQuery::LegacyPromise { cache, hashes };
-    receive PeerReply::LegacyPromise(given) => given;
-}
-
-/// Queries which of these paths an older member stores.
-pub(crate) struct LegacyFindStoredPaths {
-    pub(crate) cache: CacheId,
-    pub(crate) hashes: Vec<StorePathHash>,
-}
-request! {
-    LegacyFindStoredPaths => Vec<PathRecord>, CONNECTED_ONLY;
-    send LegacyFindStoredPaths { cache, hashes } => PeerQuery::Paths { cache, hashes };
-    receive PeerReply::Paths(messages) => decode_records(messages);
-}
-
-pub(crate) struct CheckIsLeaving;
-request! {
-    CheckIsLeaving => bool, CONNECTED_ONLY;
-    send CheckIsLeaving => PeerQuery::IsLeaving;
-    receive PeerReply::IsLeaving(is_leaving) => is_leaving;
 }
 
 /// Subscribes to a `NotifyPushing` at the member's next push. The response tells whether it has had a push recently.

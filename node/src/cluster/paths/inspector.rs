@@ -5,7 +5,8 @@
 //! from an unannounced one.
 
 use attic_p2p::copies::{
-    PathMismatch, PathPlanInputs, PlanTrigger, RejoinedPathOrigin, ReplacedVersion, StoredPath,
+    CacheMembers, PathMismatch, PathPlanInputs, PlanTrigger, RejoinedPathOrigin, ReplacedVersion,
+    StoredPath,
 };
 use attic_p2p::directory::{Directory, PathStatus};
 use attic_p2p::membership::time::UnixTime;
@@ -21,7 +22,6 @@ use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::paths::announce::PathAnnouncer;
 use crate::cluster::paths::attachments::AttachmentTracker;
 use crate::cluster::paths::expected_records::PathsAwaitingRecord;
-use crate::cluster::paths::promises::CopyCounter;
 use crate::cluster::paths::retention::{PathRetention, RetentionReason};
 use crate::cluster::replica::change_error::LogChangeError;
 
@@ -32,7 +32,7 @@ pub(crate) struct PathInspector<'a> {
     pub(crate) retention: &'a PathRetention,
     pub(crate) expected_records: &'a PathsAwaitingRecord,
     pub(crate) cache: &'a SharedCache,
-    pub(crate) counter: CopyCounter<'a>,
+    pub(crate) members: CacheMembers,
     pub(crate) is_cache_known: bool,
     pub(crate) may_write: bool,
     pub(crate) trigger: PlanTrigger,
@@ -58,8 +58,8 @@ impl PathInspector<'_> {
         let shortfalls = view.read(|directory, log| {
             let versions = directory.versions(id, hash).into_iter();
             versions
-                .map(|nar| self.counter.copies(directory, PathVersion { hash, nar }))
-                .filter_map(|copies| self.counter.members.shortfall(directory, log, &copies))
+                .map(|nar| self.members.copies(directory, hash, nar))
+                .filter_map(|copies| self.members.shortfall(directory, log, &copies))
                 .collect()
         });
         let dots = view.dots(id, &hash);
@@ -81,16 +81,15 @@ impl PathInspector<'_> {
     /// It `is_unwanted` if this node keeps only its own pushes, and has merely signed this path for another member.
     fn inspect_stored(&self, row: &PathRow) -> Result<StoredPath, LogChangeError> {
         let ClusterContext { local, view, .. } = self.context();
-        let members = &self.counter.members;
-        let version = PathVersion::of(&row.info);
-        let PathVersion { hash, nar } = version;
+        let members = &self.members;
+        let PathVersion { hash, nar } = PathVersion::of(&row.info);
         let push = (&row.info, UnixTime(row.pushed_at));
         // The trigger, which is the reason for this plan, sets the depth: whether signatures are compared too.
         let mismatch = view
             .read(|directory, log| members.compare(directory, log, push, self.trigger.depth()))?
             .map(|status| self.mismatch(row, status))
             .transpose()?;
-        let copies = self.counter.copies(&view.directory(), version);
+        let copies = members.copies(&view.directory(), hash, nar);
         Ok(StoredPath {
             has_successors: members.has_successors(&copies),
             is_intact: !local.store.is_damaged(&row.info.nar_hash),

@@ -83,8 +83,6 @@ impl PathPlanner {
             self.announcer.complete_legacy_removal(id, hash);
             self.announcer.clear_if_logged(id, hash);
             self.expected_records.remove((id, *hash));
-            // `older` has the copies that members of older releases have confirmed. These may predate a removal.
-            self.promises.older.forget((id, *hash));
         }
         let remaining = self.act(id, &pushed, PlanTrigger::Change);
         self.enqueue(id, remaining, AnnounceCause::Pushed);
@@ -107,7 +105,7 @@ impl PathPlanner {
             self.expected_records.clear();
         }
         for cache in local.caches.shared() {
-            let members = self.promises.copy_counter(cache.id).members;
+            let members = self.promises.cache_members(cache.id);
             for_each_page(local, &cache, |rows| {
                 let mut found = Vec::new();
                 for row in rows {
@@ -248,7 +246,7 @@ impl PathPlanner {
             retention: &self.retention,
             expected_records: &self.expected_records,
             may_write: self.writer().may_write(cache.id),
-            counter: self.promises.copy_counter(cache.id),
+            members: self.promises.cache_members(cache.id),
             is_cache_known,
             cache,
             trigger,

@@ -3,12 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
 
-use attic_p2p::copies::{
-    CacheMembers, LocalNodeState, PromisedCopies, RivalAvailability, SweepDepth,
-};
-use attic_p2p::directory::Directory;
+use attic_p2p::copies::{CacheMembers, LocalNodeState, RivalAvailability, SweepDepth};
 use attic_p2p::handover::PathHandover;
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::record::{self, PathRecord, Record, VersionTag};
@@ -25,9 +21,6 @@ use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::paths::promises::bucket_copies::BucketCopyChecker;
 use crate::cluster::paths::promises::capacity::CapacityTracker;
-use crate::cluster::paths::promises::legacy_copies::{
-    CONFIRMATION_TTL, LegacyCopies, RECONFIRM_AFTER,
-};
 use crate::cluster::paths::promises::shortage::ShortageStats;
 use crate::cluster::paths::queue::PathQueue;
 use crate::cluster::replica::change_error::log_failure;
@@ -37,7 +30,6 @@ use crate::sys::task::spawn;
 
 pub(crate) mod bucket_copies;
 pub(crate) mod capacity;
-pub(crate) mod legacy_copies;
 pub(crate) mod shortage;
 
 /// Gives and withdraws this node's promises. It keeps the changes that have not reached the log yet, and what the node
@@ -58,8 +50,6 @@ pub(crate) struct PromiseLedger {
     pub(crate) writer: Arc<LogWriter>,
     /// Recent checks that the bucket has a path, on which eviction, handovers and leaving the cluster rely.
     pub(crate) bucket_copies: Arc<BucketCopyChecker>,
-    /// The copies on members of older releases. These log no promises, so their replies to queries are kept instead.
-    pub(crate) older: LegacyCopies,
     /// The paths whose copies and records must be checked again. Any code may add to it, and the workers take from it.
     pub(crate) queue: PathQueue,
     /// The counts of paths with too few copies, which background scans update and `status` shows.
@@ -86,39 +76,11 @@ struct UnloggedChanges {
 /// Resolves when the log has a record, or has refused it. Dropping it does not cancel the write.
 pub(crate) type LogWriteFuture = BoxFuture<'static, Result<(), CommitError>>;
 
-/// Counts the promised copies of paths in one cache, using a snapshot of the cache's members.
-pub(crate) struct CopyCounter<'a> {
-    pub(crate) members: CacheMembers,
-    older: &'a LegacyCopies,
-    pub(crate) cache: CacheId,
-    connected: Vec<NodeId>,
-}
-
-impl CopyCounter<'_> {
-    pub(crate) fn copies(&self, directory: &Directory, version: PathVersion) -> PromisedCopies {
-        self.copies_within(directory, version, RECONFIRM_AFTER)
-    }
-
-    /// Also counts the copies in `older`. The reply of a connected member counts only until it is `age_max` old.
-    fn copies_within(
-        &self,
-        directory: &Directory,
-        version: PathVersion,
-        age_max: Duration,
-    ) -> PromisedCopies {
-        let path = (self.cache, version.hash);
-        let legacy = self.older.confirmed(path, &self.connected, age_max);
-        self.members
-            .copies(directory, &version.hash, version.nar, &legacy)
-    }
-}
-
 impl PromiseLedger {
     pub(crate) fn new(context: ClusterContext, writer: Arc<LogWriter>, is_temporary: bool) -> Self {
         Self {
             capacity: CapacityTracker::new(context.local.store.clone()),
             bucket_copies: Arc::new(BucketCopyChecker::new(context.clone())),
-            older: LegacyCopies::default(),
             shortage: ShortageStats::default(),
             leaving: RwLock::default(),
             queue: PathQueue::default(),
@@ -129,14 +91,13 @@ impl PromiseLedger {
         }
     }
 
-    pub(crate) fn copy_counter(&self, cache: CacheId) -> CopyCounter<'_> {
-        let connected = self.context.connected();
+    pub(crate) fn cache_members(&self, cache: CacheId) -> CacheMembers {
         let ClusterContext { local, view, .. } = &self.context;
         let peers = &self.context.network.status().peers;
         let bucket = view.bucket.get();
         let local_state = LocalNodeState {
             me: self.context.me,
-            connected: connected.clone(),
+            connected: self.context.connected(),
             tiers: peers.iter().map(|peer| (peer.node, peer.tier)).collect(),
             replicas: local.config.cluster.replicas,
             policy: local.config.cluster.copies,
@@ -144,13 +105,7 @@ impl PromiseLedger {
             has_bucket: bucket.is_some_and(|bucket| !bucket.losses.is_suspected()),
             now: now(),
         };
-        let members = CacheMembers::new(&view.directory(), cache, local_state);
-        CopyCounter {
-            members,
-            older: &self.older,
-            cache,
-            connected,
-        }
+        CacheMembers::new(&view.directory(), cache, local_state)
     }
 
     /// Returns whether this node gives no promises, because it is leaving or will soon.
@@ -184,21 +139,19 @@ impl PromiseLedger {
     /// Returns the availability of the rival in `record`, which wins over the version stored here.
     pub(crate) fn rival(&self, record: &PathRecord) -> RivalAvailability {
         let version = PathVersion::of(&record.info);
-        let members = self.copy_counter(record.cache).members;
+        let members = self.cache_members(record.cache);
         members.rival(&self.context.view.directory(), version.hash, version.nar)
     }
 
-    /// Returns whether this node has promised a stored path, or may have its last copy. The replies in `older` count
-    /// longer here than in `CopyCounter::copies`, which prompts a new query, so eviction sees no gap between replies.
+    /// Returns whether this node has promised a stored path, or may have its last copy.
     pub(crate) fn must_keep(&self, cache: CacheId, row: &PathRow) -> bool {
         if self.has_promised(cache, row) {
             return true;
         }
-        let counter = self.copy_counter(cache);
+        let PathVersion { hash, nar } = PathVersion::of(&row.info);
+        let members = self.cache_members(cache);
         let directory = self.context.view.directory();
-        let copies =
-            counter.copies_within(&directory, PathVersion::of(&row.info), CONFIRMATION_TTL);
-        counter.members.must_keep(&directory, &copies)
+        members.must_keep(&directory, &members.copies(&directory, hash, nar))
     }
 
     /// Builds the promise to log together with the announcement of paths pushed here. It needs no entry in `unlogged`,
@@ -310,7 +263,7 @@ impl PromiseLedger {
         cache: &SharedCache,
         successors: &[(PathVersion, Option<NodeId>)],
     ) -> LogWriteFuture {
-        let members = self.copy_counter(cache.id).members;
+        let members = self.cache_members(cache.id);
         let mut tags = Vec::new();
         let mut unlogged = self.unlogged.lock();
         for (version, successor) in successors {

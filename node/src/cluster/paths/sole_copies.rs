@@ -32,7 +32,7 @@ impl SoleCopyFinder<'_> {
     pub(crate) fn new(promises: &PromiseLedger, cache: SharedCache) -> SoleCopyFinder<'_> {
         SoleCopyFinder {
             promises,
-            members: promises.copy_counter(cache.id).members,
+            members: promises.cache_members(cache.id),
             upstream_keys: UpstreamKeys::all_for_cache(&cache.view()),
             skips_job_builds: false,
             cache,

@@ -454,8 +454,6 @@ fn must_wait_for_changes(query: &PeerQuery) -> bool {
         query,
         PeerQuery::Keep(_)
             | PeerQuery::KeepAttachments(_)
-            | PeerQuery::LegacyFetchPaths { .. }
-            | PeerQuery::LegacyPromise { .. }
             | PeerQuery::Sign(_)
             | PeerQuery::Renew { .. }
             | PeerQuery::Redeem(_)

@@ -197,7 +197,7 @@ impl AttachmentCopier {
         for (id, offered) in offer.by_cache {
             for batch in offered.chunks(OFFERED_PER_REQUEST) {
                 let versions = batch.iter().map(|(version, _)| *version).collect();
-                let (_, searches) =
+                let searches =
                     begin_searches(&self.attachments.promises, id, versions, reason).await;
                 let searches = run_searches(searches, batch, |node, items| {
                     let attachments = items.into_iter().map(|(version, key)| (version.hash, key));

@@ -214,8 +214,7 @@ fn list_transfers(
     let mut transfers = TransfersByCache::new();
     let mut lost_records = 0;
     for cache in context.local.caches.shared() {
-        let counter = promises.copy_counter(cache.id);
-        let members = &counter.members;
+        let members = promises.cache_members(cache.id);
         for_each_row(&context.local, &cache, |row| {
             let mut version = PathVersion::of(&row.info);
             if context.local.store.is_damaged(&row.info.nar_hash)
@@ -232,7 +231,8 @@ fn list_transfers(
                 }
                 let versions = directory.versions(cache.id, version.hash);
                 let is_announced = versions.contains(&version.nar);
-                (is_announced, counter.copies(directory, version).promised_by)
+                let copies = members.copies(directory, version.hash, version.nar);
+                (is_announced, copies.promised_by)
             });
             if !is_pending && !is_announced {
                 let removal = context.view.removal_reason(cache.id, &version.hash);

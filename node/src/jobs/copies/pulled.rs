@@ -88,8 +88,7 @@ pub(crate) fn evict_pulled(planner: &PathPlanner) -> Result<u64, LogChangeError>
     }
     let mut evicted_bytes = 0;
     for cache in &caches {
-        let counter = planner.promises.copy_counter(cache.id);
-        let members = &counter.members;
+        let members = planner.promises.cache_members(cache.id);
         let mut spare = Vec::new();
         for_each_row(&context.local, cache, |row| {
             let version = PathVersion::of(&row.info);
@@ -100,7 +99,7 @@ pub(crate) fn evict_pulled(planner: &PathPlanner) -> Result<u64, LogChangeError>
                 });
                 is_pulled
                     && (members.is_kept_by_server(directory, hash)
-                        || !members.needs_copy(&counter.copies(directory, version)))
+                        || !members.needs_copy(&members.copies(directory, hash, nar)))
             });
             if is_spare && let Some(nar) = store.nar(&row.info.nar_hash)? {
                 spare.push((version.hash, nar.file_size));

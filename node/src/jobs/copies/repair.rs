@@ -159,7 +159,7 @@ impl CopyRepairer {
                 let record = view.unverified_path(id, hash);
                 record.is_none_or(|record| !is_upstream(local, &cache, &record.info))
             });
-            let members = promises.copy_counter(id).members;
+            let members = promises.cache_members(id);
             let is_on_server = single_copy
                 .iter()
                 .all(|hash| members.is_kept_by_server(&view.directory(), *hash));

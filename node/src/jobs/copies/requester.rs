@@ -1,13 +1,13 @@
 //! Requests promises from members, including this node.
 //!
 //! A [`PromiseSearch`] chooses the next members for one version, and collects their replies. This file sends the
-//! requests, one per member for many versions. Legacy members log no promises, and get older requests.
+//! requests, one per member for many versions.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use attic_p2p::copies::{CacheMembers, KeepReply, PromiseSearch, SearchGoal};
+use attic_p2p::copies::{KeepReply, PromiseSearch, SearchGoal};
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_store::StorePathHash;
 use futures::future::join_all;
@@ -15,9 +15,6 @@ use parking_lot::Mutex;
 
 use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::network::query::KeepPathsRequest;
-use crate::cluster::network::request::{
-    CheckIsLeaving, LegacyCopyRequest, LegacyFindStoredPaths, LegacyPromisePaths,
-};
 use crate::cluster::paths::promises::PromiseLedger;
 use crate::cluster::replica::writer::HasLogWriter;
 use crate::jobs::copies::responder::PromiseResponder;
@@ -45,21 +42,15 @@ impl PromiseRequester {
     /// Runs the search for each version to its end. `versions` must fit into one request (`HASHES_MAX`).
     pub(crate) async fn search(&self, versions: &[PathVersion]) -> Vec<PromiseSearch> {
         let promises = &self.responder.promises;
-        let (members, searches) =
-            begin_searches(promises, self.cache, versions.to_vec(), self.goal).await;
+        let searches = begin_searches(promises, self.cache, versions.to_vec(), self.goal).await;
         run_searches(searches, versions, |node, versions| {
-            self.request_promises(&members, node, versions)
+            self.request_promises(node, versions)
         })
         .await
     }
 
     /// Returns one member's reply for each version. A failed request or a malformed reply counts as `Declined`.
-    async fn request_promises(
-        &self,
-        members: &CacheMembers,
-        node: NodeId,
-        versions: Vec<PathVersion>,
-    ) -> Vec<KeepReply> {
+    async fn request_promises(&self, node: NodeId, versions: Vec<PathVersion>) -> Vec<KeepReply> {
         let count = versions.len();
         if let Some((reply, at)) = self.recent_refusals.lock().get(&node)
             && at.elapsed() < REFUSAL_TTL
@@ -87,8 +78,6 @@ impl PromiseRequester {
         };
         let replies = if node == context.me {
             Some(self.responder.handle_request(node, request).await)
-        } else if members.is_legacy(node) {
-            self.request_from_legacy(members, node, &request).await
         } else {
             context.call(node, request).await.ok()
         };
@@ -104,82 +93,6 @@ impl PromiseRequester {
         }
         replies
     }
-
-    /// Requests that a legacy member confirm the paths that it has, and fetch the others (`Working`). Returns `None` if
-    /// it does not reply, or cannot take a handover because it is leaving. No log has its copies, so `older` does.
-    async fn request_from_legacy(
-        &self,
-        members: &CacheMembers,
-        node: NodeId,
-        request: &KeepPathsRequest,
-    ) -> Option<Vec<KeepReply>> {
-        let PromiseLedger { context, older, .. } = &*self.responder.promises;
-        let cache = self.cache;
-        if request.is_handover && context.call(node, CheckIsLeaving).await == Ok(true) {
-            return None;
-        }
-        let versions = &request.versions;
-        let kept = self.kept_by_legacy(members, node, versions).await?;
-        let mut replies = Vec::new();
-        let mut to_fetch = Vec::new();
-        for (index, version) in versions.iter().enumerate() {
-            let key = (cache, version.hash);
-            if kept.contains(&version.hash) {
-                older.record_confirmed(key, node);
-                replies.push(KeepReply::Promised);
-                continue;
-            }
-            // `ago` is the time since the member was told to fetch the path, or `None` if it was not within a day.
-            replies.push(match older.record_missing(key, node) {
-                Some(ago) if ago < LEGACY_FETCH_MAX => KeepReply::Working,
-                Some(_) => KeepReply::NoCapacity,
-                None => {
-                    to_fetch.push((index, version.hash));
-                    KeepReply::Declined
-                }
-            });
-        }
-        if to_fetch.is_empty() {
-            return Some(replies);
-        }
-        let hashes = to_fetch.iter().map(|(_, hash)| *hash).collect();
-        if let Ok(accepted @ 1..) = context
-            .call(node, LegacyCopyRequest { cache, hashes })
-            .await
-        {
-            // The member accepts paths in order until it is busy. The rest are requested again later.
-            for (count, (index, hash)) in to_fetch.into_iter().enumerate() {
-                if count < accepted as usize {
-                    older.record_fetch_request((cache, hash), node);
-                }
-                replies[index] = KeepReply::Working;
-            }
-        }
-        Some(replies)
-    }
-
-    /// A legacy member gives promises only if both sides may write the cache. Otherwise it only lists what it stores.
-    async fn kept_by_legacy(
-        &self,
-        members: &CacheMembers,
-        node: NodeId,
-        versions: &[PathVersion],
-    ) -> Option<BTreeSet<StorePathHash>> {
-        let cache = self.cache;
-        let hashes: Vec<StorePathHash> = versions.iter().map(|version| version.hash).collect();
-        let context = &self.responder.context;
-        if members.may_both_write(node) {
-            let request = LegacyPromisePaths { cache, hashes };
-            let given = context.call(node, request).await.ok()?;
-            let promised = versions.iter().zip(given).filter(|(_, is_given)| *is_given);
-            return Some(promised.map(|(version, _)| version.hash).collect());
-        }
-        let request = LegacyFindStoredPaths { cache, hashes };
-        let records = context.call(node, request).await.ok()?;
-        let stored = records.iter().map(|record| PathVersion::of(&record.info));
-        let requested = stored.filter(|version| versions.contains(version));
-        Some(requested.map(|version| version.hash).collect())
-    }
 }
 
 pub(super) async fn begin_searches(
@@ -187,17 +100,17 @@ pub(super) async fn begin_searches(
     cache: CacheId,
     versions: Vec<PathVersion>,
     goal: SearchGoal,
-) -> (CacheMembers, Vec<PromiseSearch>) {
+) -> Vec<PromiseSearch> {
     let started = promises.blocking(move |promises| {
-        let counter = promises.copy_counter(cache);
+        let members = promises.cache_members(cache);
         let mut searches = Vec::new();
         for version in versions {
             searches.push(promises.context.view.read(|directory, log| {
-                let copies = counter.copies(directory, version);
-                counter.members.start_search(directory, log, &copies, goal)
+                let copies = members.copies(directory, version.hash, version.nar);
+                members.start_search(directory, log, &copies, goal)
             }));
         }
-        (counter.members, searches)
+        searches
     });
     started.await
 }
@@ -233,5 +146,3 @@ pub(super) async fn run_searches<Item: Clone, Replies: Future<Output = Vec<KeepR
 
 const LARGE_REQUEST: usize = 64;
 const REFUSAL_TTL: Duration = Duration::from_secs(2);
-/// A legacy member that has not confirmed a copy within this time is assumed to have no capacity.
-const LEGACY_FETCH_MAX: Duration = Duration::from_secs(20);

@@ -9,9 +9,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_p2p::copies::{
-    CacheMembers, EvaluatedKeepRequest, KeepReply, KeepStep, LocalCopyState, SweepDepth,
-};
+use attic_p2p::copies::{CacheMembers, EvaluatedKeepRequest, KeepReply, KeepStep, LocalCopyState};
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::record::PathRecord;
 use attic_store::record::PathRow;
@@ -184,45 +182,6 @@ impl PromiseResponder {
             .collect()
     }
 
-    /// Handles the request of a member of an older release, which names paths instead of versions. It fetches the paths
-    /// or, for a handover, promises those that are stored.
-    pub(crate) async fn handle_legacy_request(
-        self: &Arc<Self>,
-        from: NodeId,
-        (id, hashes): (CacheId, Vec<StorePathHash>),
-        is_handover: bool,
-    ) -> Vec<KeepReply> {
-        let mut replies = vec![KeepReply::Declined; hashes.len()];
-        if !self.context.view.may_write(from, id) {
-            return replies;
-        }
-        let mut indices = Vec::new();
-        let mut versions = Vec::new();
-        for (index, hash) in hashes.iter().enumerate() {
-            if is_handover {
-                // `older` caches which members of older releases have a copy. The requester is about to drop its own.
-                self.promises.older.forget((id, *hash));
-            }
-            if let Some(record) = self.paths.finder.find_announced_or_query(id, *hash).await {
-                indices.push(index);
-                versions.push(PathVersion::of(&record.info));
-            }
-        }
-        let request = KeepPathsRequest {
-            cache: id,
-            versions,
-            is_handover,
-            frontiers: Vec::new(),
-        };
-        let given = self.handle_request(from, request).await;
-        for (index, reply) in indices.into_iter().zip(given) {
-            replies[index] = reply;
-        }
-        // Such a member requests no further copies, so this node scans for paths that still have too few.
-        self.promises.queue.request_sweep(SweepDepth::Copies);
-        replies
-    }
-
     /// Queries the peers for the requested paths whose records gossip has not delivered yet.
     async fn look_up_unannounced(self: &Arc<Self>, from: NodeId, request: &KeepPathsRequest) {
         let id = request.cache;
@@ -245,8 +204,7 @@ impl PromiseResponder {
         request: &KeepPathsRequest,
         deadline: Instant,
     ) -> Result<(Vec<KeepAction>, LogWriteFuture), StoreError> {
-        let counter = self.promises.copy_counter(cache.id);
-        let members = &counter.members;
+        let members = self.promises.cache_members(cache.id);
         let handover = request.is_handover.then_some(&request.frontiers[..]);
         let mut tasks = Vec::new();
         let mut ready = Vec::new();
@@ -254,7 +212,7 @@ impl PromiseResponder {
             let row = self.context.local.store.path(&cache.name, &version.hash)?;
             let stored = row.as_ref().map(|row| PathVersion::of(&row.info));
             let request = self.context.view.read(|directory, log| {
-                let copies = counter.copies(directory, *version);
+                let copies = members.copies(directory, version.hash, version.nar);
                 let stored = stored.map(PathVersion::tag);
                 members.evaluate_request(directory, log, &copies, from, handover, stored)
             });
@@ -262,7 +220,7 @@ impl PromiseResponder {
                 Some(row) if stored == Some(*version) => {
                     self.task_for_stored(cache, &request, &row, deadline)?
                 }
-                _ if !self.may_fetch(members, from, *version) => {
+                _ if !self.may_fetch(&members, from, *version) => {
                     KeepAction::Reply(KeepReply::Declined)
                 }
                 other => self.task_for_missing(cache, &request, *version, other)?,
@@ -282,7 +240,7 @@ impl PromiseResponder {
     }
 
     /// Returns whether the requester, another member or the bucket can send the version. The requester may have the NAR
-    /// unannounced, so it counts whenever its connection can transfer paths (an older release's relayed one cannot).
+    /// unannounced, so it counts whenever it is connected.
     fn may_fetch(&self, members: &CacheMembers, requester: NodeId, version: PathVersion) -> bool {
         members.is_connected(requester)
             || members.is_in_reach(&self.context.view.directory(), version.hash, version.nar)

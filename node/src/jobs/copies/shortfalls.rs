@@ -149,18 +149,16 @@ fn scan_page(
 ) -> (Vec<FoundShortfall>, Option<StorePathHash>) {
     let ClusterContext { local, view, .. } = &promises.context;
     let me = promises.context.me;
-    let counter = promises.copy_counter(cache.id);
+    let members = promises.cache_members(cache.id);
     let mut page = Vec::new();
     let next = view.read(|directory, log| {
         directory.scan_paths(cache.id, after, SCAN_PAGE_LEN, |hash, nar| {
             let version = PathVersion { hash, nar };
-            let copies = counter.copies(directory, version);
-            let Some(shortfall) = counter.members.shortfall(directory, log, &copies) else {
+            let copies = members.copies(directory, hash, nar);
+            let Some(shortfall) = members.shortfall(directory, log, &copies) else {
                 return;
             };
-            let location = if copies.promised_by.iter().any(|node| *node != me)
-                || counter.members.count_legacy_holders(directory, nar) > 0
-            {
+            let location = if copies.promised_by.iter().any(|node| *node != me) {
                 CopyLocation::OnAnotherMember
             } else if directory.announced_at(me, cache.id, hash).is_some() {
                 CopyLocation::SolePush

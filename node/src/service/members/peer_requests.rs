@@ -1,10 +1,8 @@
 //! Dispatches each query from another member of the cluster to the part of this node that replies to it.
-//! Older versions send `LegacyFetchPaths` and `LegacyPromise` instead of `Keep`.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use attic_p2p::copies::KeepReply;
 use attic_p2p::ids::NodeId;
 use attic_p2p::signed::Signed;
 use tokio::time::timeout;
@@ -41,27 +39,6 @@ pub(crate) async fn respond(
     Some(match query {
         PeerQuery::Keep(request) => {
             PeerReply::Keep(cluster.promiser.handle_request(from, request).await)
-        }
-        PeerQuery::LegacyFetchPaths { cache, hashes } => {
-            // `false` requests more copies, and `true` below a handover. Either may start a fetch of missing paths.
-            let replies = cluster
-                .promiser
-                .handle_legacy_request(from, (cache, hashes), false)
-                .await;
-            let accepted = replies
-                .iter()
-                .filter(|reply| matches!(reply, KeepReply::Promised | KeepReply::Working));
-            PeerReply::LegacyFetchPaths {
-                accepted: accepted.count() as u32,
-            }
-        }
-        PeerQuery::LegacyPromise { cache, hashes } => {
-            let replies = cluster
-                .promiser
-                .handle_legacy_request(from, (cache, hashes), true)
-                .await;
-            let promised = replies.iter().map(|reply| *reply == KeepReply::Promised);
-            PeerReply::LegacyPromise(promised.collect())
         }
         // The sender asks which of these paths, each with a given NAR, are intact in the cluster's S3 bucket.
         PeerQuery::InBucket { cache, versions } => {
@@ -138,7 +115,6 @@ fn respond_blocking(cluster: &Arc<Cluster>, from: NodeId, query: PeerQuery) -> O
         PeerQuery::Redeem(ticket) => Some(PeerReply::Redeem(admins::redeem_ticket_for(
             cluster, from, &ticket.0,
         ))),
-        PeerQuery::IsLeaving => Some(PeerReply::IsLeaving(cluster.parts.promises.is_leaving())),
         PeerQuery::Claims(report) => Some(PeerReply::Claims(
             cluster.builds.exchange.respond(from, report),
         )),
@@ -171,12 +147,11 @@ fn respond_blocking(cluster: &Arc<Cluster>, from: NodeId, query: PeerQuery) -> O
             let shared = &cluster.keeper()?.writer.bucket;
             shared.receive_suspects(packs).then_some(PeerReply::Damaged)
         }
+        PeerQuery::Unused2 | PeerQuery::Unused7 | PeerQuery::Unused18 => None,
         // `respond` handles these, except `Sync`, which belongs to the replication of the members' logs.
         PeerQuery::FromBucket(_)
-        | PeerQuery::LegacyFetchPaths { .. }
         | PeerQuery::InBucket { .. }
         | PeerQuery::Keep(_)
-        | PeerQuery::LegacyPromise { .. }
         | PeerQuery::PushedBy(_)
         | PeerQuery::Pull(_)
         | PeerQuery::Sign(_)

@@ -217,7 +217,7 @@ impl CiJobSkipCheck {
         if !cluster.members.files.is_temporary() {
             return None;
         }
-        let members = cluster.parts.promises.copy_counter(shared.id).members;
+        let members = cluster.parts.promises.cache_members(shared.id);
         let mut servers = members.servers().to_vec();
         servers.retain(|node| members.is_available(*node));
         Some(Self {

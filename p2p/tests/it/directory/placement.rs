@@ -188,6 +188,26 @@ fn where_a_member_keeps_all_only_its_promise_brings_a_path_to_the_team() {
     }
 }
 
+#[test]
+fn a_member_without_a_heartbeat_raises_the_target_only_while_it_is_connected() {
+    let mut pusher = CLUSTER.writer(1);
+    pusher.append(&[CLUSTER.config(1)]);
+    let fold = fold(&[&pusher, &CLUSTER.writer(2)]);
+    for (connected, expected) in [(vec![node(2)], 2), (Vec::new(), 1)] {
+        let viewpoint = LocalNodeState {
+            me: node(1),
+            connected,
+            tiers: BTreeMap::new(),
+            replicas: 2,
+            policy: CopyPolicy::Some,
+            has_bucket: false,
+            now: MIDNIGHT,
+        };
+        let members = CacheMembers::new(&fold.directory, CLUSTER.cache(), viewpoint);
+        assert_eq!(members.target_copies(), expected);
+    }
+}
+
 /// A pusher and four more writers, all connected.
 struct PlacementFixture {
     fold: DirectoryFixture,
@@ -274,7 +294,7 @@ impl PlacementFixture {
         };
         let DirectoryFixture { directory, log } = &self.fold;
         let cache_members = CacheMembers::new(directory, cache, viewpoint);
-        let copies = cache_members.copies(directory, &hash, nar, &[]);
+        let copies = cache_members.copies(directory, hash, nar);
         cache_members.start_search(directory, log, &copies, goal)
     }
 }

@@ -43,9 +43,6 @@ impl CopySimulation {
 
     /// A member loses unsynced segments, and starts again.
     pub(super) fn lose_power(&mut self, at: usize) -> InvariantResult {
-        if self.members[at].is_older {
-            return Ok(());
-        }
         self.log_step(format!("{at} loses power"));
         self.stop(at, MemberRunState::Off);
         self.members[at]
@@ -56,9 +53,9 @@ impl CopySimulation {
         Ok(())
     }
 
-    /// Leaves only the reserve for the member's own log. An older member would drop the segments of others.
+    /// Leaves only the reserve for the member's own log.
     pub(super) fn fill_disk(&mut self, at: usize) {
-        if at != OWNER && !self.members[at].is_older {
+        if at != OWNER {
             self.log_step(format!("the disk of {at} is full"));
             self.members[at].logs.log.disk.is_at_reserve = true;
         }
@@ -96,7 +93,6 @@ impl CopySimulation {
         member.paths_to_hand_over = None;
         member.handovers.clear();
         member.fetching.clear();
-        member.confirmed.clear();
         member.queue.clear();
         member.expected.clear();
         member.sync_state = LogSyncState::Unconfirmed;
@@ -110,7 +106,7 @@ impl CopySimulation {
 
     /// A member that has left comes back, catches up with `from`, and reconciles its store.
     fn rejoin(&mut self, at: usize, from: usize) {
-        let is_reader = !self.has_older() && self.random.chance(0.5);
+        let is_reader = self.random.chance(0.5);
         let (role, scopes) = if is_reader {
             ("reader", Scopes::read_all())
         } else {
@@ -136,7 +132,6 @@ impl CopySimulation {
         self.members[OWNER].append(vec![Record::Revoke(revocation)]);
         let mut member = self.new_member();
         member.cap = self.members[at].cap;
-        member.is_older = self.members[at].is_older;
         member.policy = self.members[at].policy;
         member.send_heartbeat(self.policy(at));
         self.members[at] = member;
@@ -149,8 +144,7 @@ impl CopySimulation {
         if self.members[at].state != MemberRunState::Running {
             return Ok(());
         }
-        // Nothing makes an older member check a path before it confirms it.
-        if self.members[at].is_older || self.random.chance(0.5) {
+        if self.random.chance(0.5) {
             self.lose_member(at)?;
         } else {
             self.log_step(format!("the store of {at} is damaged"));

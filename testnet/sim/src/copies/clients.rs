@@ -10,7 +10,7 @@ use attic_store::pusher::PathPushRecord;
 
 use crate::copies::member::{IN_MEMORY, SimulatedMember, StoredPathRow};
 use crate::copies::path::{SimulatedPath, SimulatedVersion};
-use crate::copies::{CopySimulation, InvariantResult, LEN, Mutant, OWNER};
+use crate::copies::{CopySimulation, InvariantResult, LEN, Mutant};
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum PushOrigin {
@@ -47,7 +47,7 @@ impl CopySimulation {
             path,
             nar: NarTag::of(&nar),
         };
-        if self.has_older() || member.is_announced(build) {
+        if member.is_announced(build) {
             return Ok(());
         }
         let directory = member.directory();
@@ -64,7 +64,7 @@ impl CopySimulation {
 
     /// A member signs and announces the push of a CI job.
     pub(super) fn sign_for_job(&mut self, at: usize, path: SimulatedPath) {
-        if !self.has_older() && !self.members[at].own_paths.contains(&path) {
+        if !self.members[at].own_paths.contains(&path) {
             self.publish(at, path, PushOrigin::OfJob);
             self.members[at].own_paths.remove(&path);
             self.members[at].signed_paths.insert(path);
@@ -119,30 +119,23 @@ impl CopySimulation {
         record.used_at = self.now;
         if let PushOrigin::Earlier(nar) = contents {
             record.info.nar_hash = nar;
-        } else if !self.has_older() && self.random.chance(0.3) {
+        } else if self.random.chance(0.3) {
             // The build is not reproducible.
             record.info.nar_hash = NarHash::of(record.info.nar_hash.as_bytes());
         }
         let member = &self.members[at];
-        if !member.is_older {
-            let directory = member.directory();
-            record.origin =
-                OriginalPush::Push(directory.push_time(path.cache, path.hash, self.now));
-            record.seen_quarantine = Some(if self.has_mutant(Mutant::PushLiftsUnseen) {
-                self.now
-            } else {
-                directory.seen_quarantine(path.cache, path.hash)
-            });
-        }
+        let directory = member.directory();
+        record.origin = OriginalPush::Push(directory.push_time(path.cache, path.hash, self.now));
+        record.seen_quarantine = Some(if self.has_mutant(Mutant::PushLiftsUnseen) {
+            self.now
+        } else {
+            directory.seen_quarantine(path.cache, path.hash)
+        });
         self.keys.sign(member.config(path), &mut record);
         record
     }
 
     pub(super) fn remove(&mut self, at: usize, path: SimulatedPath, reason: RemovalReason) {
-        let is_older = self.members[at].is_older;
-        if is_older {
-            self.fetch_logs(at, OWNER);
-        }
         if !self.members[at].may_write() || self.members[at].find(path).is_none() {
             return;
         }
@@ -170,9 +163,6 @@ impl CopySimulation {
         }));
         member.append(records);
         self.history.record_removal(path, reason, member);
-        if is_older {
-            self.fetch_logs(OWNER, at);
-        }
     }
 
     /// A client reads a path that `at` lacks. If the directory lacks it too, `peer` is asked.
@@ -189,9 +179,7 @@ impl CopySimulation {
             return Ok(());
         };
         self.log_step(format!("{at} reads {path}, and may ask {peer}"));
-        if !self.members[at].is_older {
-            self.check_may_serve(at, path.version(&record))?;
-        }
+        self.check_may_serve(at, path.version(&record))?;
         self.download(at, path, record);
         self.record_read(at, path);
         Ok(())
@@ -214,7 +202,9 @@ impl CopySimulation {
         if !member.is_signed(path, &record) {
             return None;
         }
-        if !self.has_mutant(Mutant::AcceptsAnyAnswer) && !member.accepts(path, &record) {
+        if !self.has_mutant(Mutant::AcceptsAnyAnswer)
+            && !member.directory().may_serve_peer_record(&record)
+        {
             return None;
         }
         Some(record)
@@ -222,14 +212,6 @@ impl CopySimulation {
 }
 
 impl SimulatedMember {
-    /// Whether a record that the directory may lack can be served and stored.
-    pub(super) fn accepts(&self, path: SimulatedPath, record: &PathRecord) -> bool {
-        if self.is_older {
-            return self.is_announced(path.version(record)) || !self.has_any_record(path);
-        }
-        self.directory().may_serve_peer_record(record)
-    }
-
     pub(super) fn announce(&mut self, path: SimulatedPath, record: PathRecord) {
         let build = path.version(&record);
         self.own_paths.insert(path);
@@ -245,27 +227,12 @@ impl SimulatedMember {
         let row = self.rows.get(&path)?;
         let mut record = row.record.clone();
         record.renews.clear();
-        if self.is_older {
-            record.origin = OriginalPush::Unstated;
-            record.seen_quarantine = None;
-        } else {
-            let quarantine = self.directory().quarantined_at(path.cache, path.hash);
-            record.origin = OriginalPush::Repeat(row.pushed_at);
-            record.seen_quarantine = Some(match quarantine {
-                Some(at) if self.status(path) != PathStatus::Removed => at,
-                Some(_) | None => UnixTime(0),
-            });
-        }
+        let quarantine = self.directory().quarantined_at(path.cache, path.hash);
+        record.origin = OriginalPush::Repeat(row.pushed_at);
+        record.seen_quarantine = Some(match quarantine {
+            Some(at) if self.status(path) != PathStatus::Removed => at,
+            Some(_) | None => UnixTime(0),
+        });
         Some(record)
-    }
-
-    /// Whether any log has a record of the path, removed or not.
-    pub(super) fn has_any_record(&self, path: SimulatedPath) -> bool {
-        let directory = self.directory();
-        directory.tips().iter().any(|tip| {
-            directory
-                .announced_at(tip.node, path.cache, path.hash)
-                .is_some()
-        })
     }
 }

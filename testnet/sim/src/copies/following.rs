@@ -86,24 +86,17 @@ impl CopySimulation {
         for build in self.members[at].stored() {
             let path = build.path;
             let member = &mut self.members[at];
-            // The older member and the mutant go by no plan.
-            let is_taken_for_new = if member.is_older {
-                !member.has_any_record(path)
-            } else {
-                pushes && !member.is_announced(build)
-            };
+            // The mutant goes by no plan.
+            let is_taken_for_new = pushes && !member.is_announced(build);
             match member.repeat_record(path) {
                 Some(mut record)
                     if is_taken_for_new
                         && member.may_write()
                         && member.is_signed(path, &record) =>
                 {
-                    if !member.is_older {
-                        record.origin = OriginalPush::Push(self.now);
-                    }
+                    record.origin = OriginalPush::Push(self.now);
                     member.announce(path, record);
                 }
-                _ if member.is_older => member.delete_unannounced(path),
                 _ => self.plan_changed_path(at, path, PlanTrigger::Rejoin),
             }
         }
@@ -136,22 +129,8 @@ impl SimulatedMember {
     }
 
     fn queue_change(&mut self, path: SimulatedPath) {
-        self.confirmed.remove(&path);
         self.expected.remove(&path);
-        if !self.is_older {
-            self.follow_removal(path);
-        } else if self.state != MemberRunState::Left {
-            self.delete_unannounced(path);
-        }
-    }
-
-    fn delete_unannounced(&mut self, path: SimulatedPath) {
-        if self
-            .stored_version(path)
-            .is_some_and(|build| !self.is_announced(build))
-        {
-            self.delete(path);
-        }
+        self.follow_removal(path);
     }
 
     fn follow_removal(&mut self, path: SimulatedPath) {

@@ -29,8 +29,6 @@ pub(super) struct AcknowledgedHistory {
 struct AcknowledgedPush {
     build: SimulatedVersion,
     segment: LogPosition,
-    /// An older member's push states no time, so a quarantine is a removal like any other.
-    is_older: bool,
     /// The removals whose authors had seen it.
     removals: Vec<LogPosition>,
     /// The quarantines that it had not seen.
@@ -54,7 +52,7 @@ impl AcknowledgedHistory {
             .rev();
         let quarantines: Vec<LogPosition> = latest_first
             .map(|(segment, _)| *segment)
-            .take_while(|quarantine| !by.is_older && !has_seen(&by.logs, *quarantine))
+            .take_while(|quarantine| !has_seen(&by.logs, *quarantine))
             .collect();
         if quarantines.is_empty() {
             self.alive.insert(build.path);
@@ -65,7 +63,6 @@ impl AcknowledgedHistory {
             .push(AcknowledgedPush {
                 build,
                 segment: tip(&by.logs),
-                is_older: by.is_older,
                 removals: Vec::new(),
                 quarantines,
             });
@@ -78,8 +75,7 @@ impl AcknowledgedHistory {
         by: &SimulatedMember,
     ) {
         let logs = &by.logs;
-        // An older member leaves no tombstone.
-        let is_quarantine = reason == RemovalReason::Quarantine && !by.is_older;
+        let is_quarantine = reason == RemovalReason::Quarantine;
         if is_quarantine {
             self.quarantines
                 .entry(path)
@@ -93,7 +89,7 @@ impl AcknowledgedHistory {
                 .announced_at(push.segment.node, path.cache, path.hash)
                 .is_none()
                 && push.has_ended_for(logs);
-            if is_quarantine && !push.is_older {
+            if is_quarantine {
                 push.quarantines.push(tip(logs));
             } else if has_seen(logs, push.segment) && !is_gone {
                 push.removals.push(tip(logs));

@@ -1,14 +1,11 @@
 //! Simulated members request promises, hand over their own, and evict paths.
-//!
-//! The older member has no size cap, and sees to the copies of all that it stores.
 
 use std::collections::BTreeSet;
 use std::collections::btree_map::Entry;
-use std::time::Duration;
 
 use attic_p2p::copies::{
-    CacheMembers, KeepReply, LAPSE_AFTER, LocalNodeState, PromisedCopies, SearchGoal,
-    ShortfallReasons, StorageCapacity,
+    CacheMembers, KeepReply, LocalNodeState, PromisedCopies, SearchGoal, ShortfallReasons,
+    StorageCapacity,
 };
 use attic_p2p::handover::PathHandover;
 use attic_p2p::ids::NodeId;
@@ -198,10 +195,10 @@ impl CopySimulation {
 
     fn must_keep(&self, at: usize, build: SimulatedVersion) -> bool {
         let member = &self.members[at];
-        if member.is_older || member.is_promised(build) {
+        if member.is_promised(build) {
             return true;
         }
-        let (cache_members, copies) = self.count_copies_within(at, build, CONFIRMED_FOR);
+        let (cache_members, copies) = self.count_copies(at, build);
         cache_members.must_keep(member.directory(), &copies)
     }
 
@@ -237,31 +234,10 @@ impl CopySimulation {
         at: usize,
         build: SimulatedVersion,
     ) -> (CacheMembers, PromisedCopies) {
-        self.count_copies_within(at, build, RECONFIRM_AFTER)
-    }
-
-    fn count_copies_within(
-        &self,
-        at: usize,
-        build: SimulatedVersion,
-        age_max: Duration,
-    ) -> (CacheMembers, PromisedCopies) {
         let SimulatedVersion { path, nar } = build;
-        let member = &self.members[at];
-        let directory = member.directory();
+        let directory = self.members[at].directory();
         let cache_members = self.cache_members(at, path);
-        let mut older = Vec::new();
-        if let Some((node, since)) = member.confirmed.get(&path) {
-            let lasts = if cache_members.is_connected(*node) {
-                age_max
-            } else {
-                LAPSE_AFTER
-            };
-            if self.now.since(*since) < lasts {
-                older.push(*node);
-            }
-        }
-        let mut copies = cache_members.copies(directory, &path.hash, nar, &older);
+        let mut copies = cache_members.copies(directory, path.hash, nar);
         if self.has_mutant(Mutant::HintsCount) {
             copies.promised_by = directory.holders(nar);
             copies
@@ -283,8 +259,3 @@ impl CopySimulation {
         connected
     }
 }
-
-/// How long the answer of a connected older member counts.
-const CONFIRMED_FOR: Duration = Duration::from_secs(10 * 60);
-/// When a repair asks it again.
-pub(super) const RECONFIRM_AFTER: Duration = Duration::from_secs(5 * 60);

@@ -5,7 +5,7 @@ use attic_p2p::record::{AddedPathSignatures, CacheConfig, PathRecord, Record, Si
 use attic_p2p::signed::Signed;
 use attic_store::{PublicKey, SecretKey};
 
-use crate::copies::member::{IN_MEMORY, is_by};
+use crate::copies::member::is_by;
 use crate::copies::path::SimulatedPath;
 use crate::copies::{CopySimulation, OWNER, SigningKeys};
 
@@ -81,22 +81,17 @@ impl CopySimulation {
         if !member.may_write() {
             return;
         }
-        let mut records = Vec::new();
         let mut notes = Vec::new();
         for path in self.paths_of(cache) {
             let own = member.own_record(path);
             if at != OWNER && own.is_none() {
                 continue;
             }
-            let mut builds: Vec<PathRecord> = if member.is_older {
-                member.find(path).into_iter().collect()
-            } else {
-                member
-                    .announced(path)
-                    .into_iter()
-                    .filter_map(|build| member.find_version(build))
-                    .collect()
-            };
+            let mut builds: Vec<PathRecord> = member
+                .announced(path)
+                .into_iter()
+                .filter_map(|build| member.find_version(build))
+                .collect();
             if let Some(own) = &own
                 && builds
                     .iter()
@@ -111,35 +106,23 @@ impl CopySimulation {
             {
                 continue;
             }
-            if member.is_older
-                && let Some(mut record) = own
-            {
-                let renewed = member
-                    .directory()
-                    .renewed_pushes(&member.logs.log, cache, path.hash);
-                record.renews = renewed.expect(IN_MEMORY);
+            let mut signatures = Vec::new();
+            for mut record in builds {
                 self.keys.sign(config, &mut record);
-                records.push(Record::Path(record));
-            } else {
-                let mut signatures = Vec::new();
-                for mut record in builds {
-                    self.keys.sign(config, &mut record);
-                    signatures.extend(record.info.signatures);
-                }
-                notes.push(AddedPathSignatures {
-                    hash: path.hash,
-                    signatures,
-                });
+                signatures.extend(record.info.signatures);
             }
+            notes.push(AddedPathSignatures {
+                hash: path.hash,
+                signatures,
+            });
         }
         if !notes.is_empty() {
-            records.push(Record::Notes(SignatureNotes {
+            self.members[at].append(vec![Record::Notes(SignatureNotes {
                 cache,
                 ended_keys: Vec::new(),
                 paths: notes,
-            }));
+            })]);
         }
-        self.members[at].append(records);
     }
 
     fn paths_of(&self, cache: CacheId) -> Vec<SimulatedPath> {

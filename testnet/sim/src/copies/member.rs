@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use attic_p2p::copies::{LogSyncState, PRESENCE_EVERY};
 use attic_p2p::directory::Directory;
 use attic_p2p::handover::PathHandover;
-use attic_p2p::ids::{NodeId, RecordId};
+use attic_p2p::ids::RecordId;
 use attic_p2p::membership::scopes::Scopes;
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::{
@@ -20,7 +20,6 @@ use crate::logs::MemberLogs;
 pub(super) struct SimulatedMember {
     pub(super) logs: MemberLogs,
     pub(super) state: MemberRunState,
-    pub(super) is_older: bool,
     pub(super) cap: Option<u64>,
     pub(super) policy: CopyPolicy,
     pub(super) rows: BTreeMap<SimulatedPath, StoredPathRow>,
@@ -38,8 +37,6 @@ pub(super) struct SimulatedMember {
     /// The paths that were stored ahead of their record.
     pub(super) expected: BTreeSet<SimulatedPath>,
     pub(super) sync_state: LogSyncState,
-    /// The older member that has confirmed a path, and when.
-    pub(super) confirmed: BTreeMap<SimulatedPath, (NodeId, UnixTime)>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -78,7 +75,6 @@ impl SimulatedMember {
         SimulatedMember {
             logs: MemberLogs::new(credentials, number, Scopes::all(), now),
             state: MemberRunState::Running,
-            is_older: false,
             cap: None,
             policy: CopyPolicy::Some,
             rows: BTreeMap::new(),
@@ -91,7 +87,6 @@ impl SimulatedMember {
             queue: BTreeSet::new(),
             expected: BTreeSet::new(),
             sync_state: LogSyncState::Unconfirmed,
-            confirmed: BTreeMap::new(),
         }
     }
 
@@ -179,23 +174,10 @@ impl SimulatedMember {
         Some(found.expect(IN_MEMORY)?.1)
     }
 
-    /// The record by which this member serves a path. An older one reads no notes or tombstones.
+    /// The record by which this member serves a path.
     pub(super) fn find(&self, path: SimulatedPath) -> Option<PathRecord> {
-        if self.is_older {
-            let mut records = self.records(path).into_iter();
-            return records.find(|record| self.is_signed(path, record));
-        }
         let found = self.directory().path(&self.logs.log, path.cache, path.hash);
         Some(found.expect(IN_MEMORY)?.1)
-    }
-
-    /// The live records of a path, as they were written.
-    pub(super) fn records(&self, path: SimulatedPath) -> Vec<PathRecord> {
-        let dots = self
-            .directory()
-            .live_dots(path.cache, path.hash)
-            .into_iter();
-        dots.filter_map(|dot| self.record(dot)).collect()
     }
 
     pub(super) fn own_record(&self, path: SimulatedPath) -> Option<PathRecord> {
@@ -222,20 +204,7 @@ impl SimulatedMember {
         keys.iter().any(|key| is_by(key, record))
     }
 
-    /// Appends those of the records that this member's version knows.
-    pub(super) fn append(&mut self, mut records: Vec<Record>) {
-        if self.is_older {
-            records.retain(|record| {
-                !matches!(
-                    record,
-                    Record::Presence(_)
-                        | Record::Promise(_)
-                        | Record::Withdraw(_)
-                        | Record::Tombstones(_)
-                        | Record::Notes(_)
-                )
-            });
-        }
+    pub(super) fn append(&mut self, records: Vec<Record>) {
         self.logs.append(&records);
     }
 

@@ -24,10 +24,7 @@ impl CopySimulation {
             }
         }
         for at in self.running() {
-            // An older member serves what it has brought back until the others remove it again.
-            if !self.members[at].is_older {
-                self.check_removals(at)?;
-            }
+            self.check_removals(at)?;
         }
         Ok(())
     }
@@ -216,9 +213,7 @@ impl CopySimulation {
         if self.count_running(|member| member.stored_version(path) == Some(build)) == 0 {
             return Ok(());
         }
-        let keepers = self.count_running(|member| {
-            member.keeps(path) || (member.is_older && member.has_intact(path))
-        });
+        let keepers = self.count_running(|member| member.keeps(path));
         if self.has_capacity() && keepers < REPLICAS {
             return Err((
                 Invariant::CopiesAreMade,

@@ -102,12 +102,6 @@ impl CopySimulation {
         if let Some(mutant) = self.mutant {
             mutant.apply_mutant(&mut state);
         }
-        if self.members[at].is_older {
-            // It only repairs by the plan. `following` has its own way with the directory.
-            if let Some(stored) = &mut state.stored {
-                stored.mismatch = None;
-            }
-        }
         plan(&state)
             .into_iter()
             .filter_map(|action| self.apply_action(at, path, action))

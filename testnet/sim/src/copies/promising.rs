@@ -19,10 +19,6 @@ impl CopySimulation {
             return KeepReply::Declined;
         };
         let handover = (goal != SearchGoal::Repair).then_some(&pending.frontiers[..]);
-        if handover.is_some() && (self.members[to].is_older || self.members[at].is_older) {
-            self.fetch_logs(to, at);
-            self.members[to].confirmed.remove(&build.path);
-        }
         let reply = self.reply_to_request(to, at, build, handover);
         if let Some(frontiers) = handover
             && reply == KeepReply::Promised
@@ -48,9 +44,6 @@ impl CopySimulation {
         let member = &self.members[at];
         if member.paths_to_hand_over.is_some() {
             return KeepReply::Declined;
-        }
-        if member.is_older {
-            return self.reply_as_older(at, requester, path);
         }
         let (cache_members, copies) = self.count_copies(at, build);
         let stored = member.stored_version(path);
@@ -112,7 +105,7 @@ impl CopySimulation {
 
     pub(super) fn download(&mut self, at: usize, path: SimulatedPath, record: PathRecord) {
         let build = path.version(&record);
-        if !self.has_source(build) || !self.members[at].accepts(path, &record) {
+        if !self.has_source(build) || !self.members[at].directory().may_serve_peer_record(&record) {
             return;
         }
         self.moves += u64::from(!self.members[at].has_nar(build.nar));
@@ -169,24 +162,6 @@ impl CopySimulation {
                 .or_else(|| self.request_record(at, requester, path)),
         };
         record.filter(|record| path.version(record) == build)
-    }
-
-    fn reply_as_older(&mut self, at: usize, requester: usize, path: SimulatedPath) -> KeepReply {
-        let member = &self.members[at];
-        if member.rows.contains_key(&path) {
-            let confirmation = (member.logs.id, self.now);
-            self.members[requester].confirmed.insert(path, confirmation);
-            return KeepReply::Promised;
-        }
-        let record = member.find(path);
-        self.members[requester].confirmed.remove(&path);
-        let Some(record) = record else {
-            return KeepReply::Declined;
-        };
-        self.members[at]
-            .fetching
-            .insert(path.version(&record), record);
-        KeepReply::Working
     }
 
     pub(super) fn promise(&mut self, at: usize, build: SimulatedVersion) -> KeepReply {

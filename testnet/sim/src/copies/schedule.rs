@@ -6,10 +6,11 @@ use attic_p2p::copies::{LAPSE_AFTER, PRESENCE_EVERY, SweepDepth};
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::RemovalReason;
 
-use crate::copies::keeping::RECONFIRM_AFTER;
 use crate::copies::member::MemberRunState;
 use crate::copies::path::SimulatedPath;
-use crate::copies::{CAP, CopySimulation, Invariant, InvariantResult, MEMBERS, OLDER, OWNER};
+use crate::copies::{
+    CAP, CopySimulation, FIRST_CAPPED, Invariant, InvariantResult, MEMBERS, OWNER,
+};
 
 impl CopySimulation {
     pub(super) fn run(&mut self) -> InvariantResult {
@@ -58,11 +59,11 @@ impl CopySimulation {
         self.check_closure(&closure)
     }
 
-    /// In one of four clusters all members are small, except an older one.
+    /// In one of four clusters all members are small.
     fn set_caps(&mut self) {
         let are_all_small = self.random.chance(0.25);
         for (at, member) in self.members.iter_mut().enumerate() {
-            if at > OLDER || (are_all_small && !member.is_older) {
+            if at >= FIRST_CAPPED || are_all_small {
                 member.cap = Some(CAP);
             }
         }
@@ -183,14 +184,13 @@ impl CopySimulation {
         for at in self.running() {
             self.members[at].scrub();
         }
-        self.wait(RECONFIRM_AFTER);
+        self.wait(QUIET_STEP);
         self.run_until_idle()?;
-        // A confirmation from the first rounds may be out of date, and is not repeated before then.
-        self.wait(RECONFIRM_AFTER);
+        self.wait(QUIET_STEP);
         self.run_until_idle()?;
         self.check_settled()?;
         let moves = self.moves;
-        self.wait(RECONFIRM_AFTER);
+        self.wait(QUIET_STEP);
         self.run_round()?;
         if self.moves > moves {
             return Err((
@@ -284,3 +284,6 @@ const BUSY_TIMES: usize = 4;
 const STEPS: usize = 100;
 const STEP: Duration = Duration::from_secs(5);
 const ROUNDS_MAX: usize = 20;
+
+/// The time that passes between the rounds of a quiet time.
+const QUIET_STEP: Duration = Duration::from_secs(5 * 60);

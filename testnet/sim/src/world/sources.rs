@@ -113,7 +113,7 @@ impl SimulatedWorld {
         };
         let pushed = &self.content.nars[nar];
         let cache_members = CacheMembers::new(directory, pushed.path.cache, viewpoint);
-        let mut copies = cache_members.copies(directory, &pushed.hash, pushed.tag, &[]);
+        let mut copies = cache_members.copies(directory, pushed.hash, pushed.tag);
         // These hosts write no promises into their logs.
         copies.promised_by.push(host.node);
         let search =
