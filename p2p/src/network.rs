@@ -283,12 +283,6 @@ impl NetworkHandle {
         self.status.borrow().peers.clone()
     }
 
-    /// The ids of the connected peers, in order.
-    pub fn peer_ids(&self) -> Vec<NodeId> {
-        let status = self.status.borrow();
-        status.peers.iter().map(|peer| peer.node).collect()
-    }
-
     /// This node's listen addresses, including relayed and external ones.
     pub fn listen_addresses(&self) -> Vec<Multiaddr> {
         self.status.borrow().listen_addresses.clone()

@@ -267,7 +267,7 @@ impl Cluster {
         let reported = self.names.current_label(&self.context.network, node);
         // A member that this node has never met is known only by its contact record.
         let is_current = !self.context.network.is_dialing_on_demand() && reported.name.is_some();
-        if is_current || self.context.is_open(&node) {
+        if is_current || self.context.is_connected(&node) {
             return reported;
         }
         match self.view.directory().contact(node) {

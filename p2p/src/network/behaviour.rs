@@ -28,9 +28,6 @@ use crate::{bulk, control};
 /// Identifies the protocol generation. A random number for this start follows, which lets peers detect a restart.
 const PROTOCOL_VERSION: &str = "/attic/2";
 
-/// The generation up to version 0.2.0, which accepts 64 streams, and no bulk streams over a circuit.
-pub(crate) const OLDER_PROTOCOL_VERSION: &str = "/attic/1";
-
 /// The most connections that peers may open.
 const INBOUND_MAX: u32 = 256;
 

@@ -66,8 +66,6 @@ pub struct PeerInfo {
     pub is_dialable: bool,
     /// How far away the peer is.
     pub tier: SourceTier,
-    /// False if the peer runs an older program and is connected over a circuit, where it resets bulk streams.
-    pub supports_bulk: bool,
 }
 
 #[derive(Clone, Debug)]

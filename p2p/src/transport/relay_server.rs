@@ -4,7 +4,6 @@
 //! closes a connection. libp2p counts only the caller's. It also opens at most ten circuits to a callee at a time and
 //! silently drops further requests, so this wrapper queues them.
 
-use std::collections::HashMap;
 use std::net::Ipv4Addr;
 use std::num::NonZeroU32;
 use std::sync::Arc;
@@ -24,8 +23,6 @@ use libp2p::{Multiaddr, PeerId, relay};
 
 /// Circuits on one connection.
 pub(crate) const CIRCUITS_PER_PEER_MAX: usize = 128;
-/// The limit for a peer that runs attic-node 0.2.0, which accepts only 64 streams for all protocols together.
-pub(crate) const CIRCUITS_PER_OLDER_PEER_MAX: usize = 12;
 /// The most nodes that can be reached through one relay. Each keeps a connection to it.
 pub(crate) const RESERVATIONS_MAX: u32 = 1024;
 
@@ -37,7 +34,6 @@ pub(crate) struct RelayServer {
     opening: Vec<[PeerId; 2]>,
     /// Circuit requests that have not been passed to `relay` yet, oldest first.
     waiting: Vec<CircuitRequest>,
-    limits: HashMap<PeerId, usize>,
     /// Whether `relay` may grant the request that is being passed to it. It reads this through a custom rate limiter.
     has_capacity: Arc<AtomicBool>,
 }
@@ -78,14 +74,8 @@ impl RelayServer {
             circuits: Vec::new(),
             opening: Vec::new(),
             waiting: Vec::new(),
-            limits: HashMap::new(),
             has_capacity,
         }
-    }
-
-    /// Sets a peer's circuit limit once its version is known. Until then, `CIRCUITS_PER_OLDER_PEER_MAX` applies.
-    pub(crate) fn set_limit(&mut self, peer: PeerId, circuits: usize) {
-        self.limits.insert(peer, circuits);
     }
 
     pub(crate) fn is_relaying_for(&self, peer: &PeerId) -> bool {
@@ -141,15 +131,11 @@ impl RelayServer {
         // libp2p reports no outcome for a circuit whose connection closed while it was being opened.
         self.opening.retain(|ends| !ends.contains(&closed.peer_id));
         self.circuits.retain(|ends| !is_gone(ends));
-        if closed.remaining_established == 0 {
-            self.limits.remove(&closed.peer_id);
-        }
     }
 
     fn has_capacity_at(&self, peer: &PeerId) -> bool {
-        let limit = self.limits.get(peer).copied();
         let open = self.circuits.iter().filter(|ends| ends.contains(peer));
-        open.count() < limit.unwrap_or(CIRCUITS_PER_OLDER_PEER_MAX)
+        open.count() < CIRCUITS_PER_PEER_MAX
     }
 }
 

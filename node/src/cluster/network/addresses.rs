@@ -222,7 +222,7 @@ pub(crate) fn ticket_addresses(
     // One member with a public address but no open connection is included too, because it may only be restarting.
     let offline = context.view.members().into_iter().find_map(|member| {
         let node = member.node;
-        if context.is_open(&node) || context.view.is_temporary(node) {
+        if context.is_connected(&node) || context.view.is_temporary(node) {
             return None;
         }
         let reached_at = book.address_of(&node);

@@ -69,7 +69,7 @@ impl ClusterContext {
     ) -> Result<R::Response, CallError> {
         let policy = request.send_policy();
         let query = request.into_query().encode();
-        if policy.dials && !self.is_open(&node) {
+        if policy.dials && !self.is_connected(&node) {
             self.network.reach(&[node]).await;
         }
         let mut failures = 0;
@@ -110,7 +110,7 @@ impl ClusterContext {
     /// Removes this node from `nodes`, and moves the members that are already connected to the front.
     pub(crate) fn connected_first(&self, mut nodes: Vec<NodeId>) -> Vec<NodeId> {
         nodes.retain(|node| *node != self.me);
-        nodes.sort_by_cached_key(|node| !self.is_open(node));
+        nodes.sort_by_cached_key(|node| !self.is_connected(node));
         nodes
     }
 }

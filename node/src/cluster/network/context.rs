@@ -29,19 +29,13 @@ pub(crate) struct ClusterContext {
 }
 
 impl ClusterContext {
-    /// Returns the connected members that can transfer paths. An older member behind a relay cannot.
+    /// Returns the connected members, in order.
     pub(crate) fn connected(&self) -> Vec<NodeId> {
         let status = self.network.status();
-        let capable = status.peers.iter().filter(|peer| peer.supports_bulk);
-        capable.map(|peer| peer.node).collect()
+        status.peers.iter().map(|peer| peer.node).collect()
     }
 
     pub(crate) fn is_connected(&self, node: &NodeId) -> bool {
-        self.tier(node).is_some()
-    }
-
-    /// Returns whether there is any connection to a member, even one that cannot transfer paths.
-    pub(crate) fn is_open(&self, node: &NodeId) -> bool {
         self.network.status().peer(node).is_some()
     }
 
@@ -50,7 +44,7 @@ impl ClusterContext {
         if node == self.me {
             return false;
         }
-        let is_connected = self.is_open(&node);
+        let is_connected = self.is_connected(&node);
         let directory = self.view.directory();
         match directory.presence(node) {
             Some(presence) => presence.is_outdated(),
@@ -65,15 +59,13 @@ impl ClusterContext {
         let persistent = self.network.status().persistent_peers.clone()?;
         let offline = persistent
             .iter()
-            .filter(|node| **node != self.me && !self.is_open(node));
+            .filter(|node| **node != self.me && !self.is_connected(node));
         Some(offline.count() as u64)
     }
 
-    /// Returns `None` unless the member is connected and can transfer paths.
+    /// Returns `None` unless the member is connected.
     pub(crate) fn tier(&self, node: &NodeId) -> Option<SourceTier> {
-        let status = self.network.status();
-        let peer = status.peer(node)?;
-        peer.supports_bulk.then_some(peer.tier)
+        self.network.status().peer(node).map(|peer| peer.tier)
     }
 
     /// Returns the round-trip time of the latest ping to a member, or zero if there was none.
@@ -86,7 +78,7 @@ impl ClusterContext {
     /// Returns a connected peer that was recently connected to `node`, which this node does not reach.
     pub(crate) fn seen_by(&self, node: &NodeId) -> Option<NodeId> {
         let peer = *self.sightings.lock().get(node)?;
-        self.is_open(&peer).then_some(peer)
+        self.is_connected(&peer).then_some(peer)
     }
 
     /// Returns those of `nodes` that are connected, each with its rank as a source of NARs. The rank is the member's

@@ -276,7 +276,6 @@ mod tests {
             relay: None,
             is_dialable: direction == ConnectionDirection::Outbound,
             tier: SourceTier::Lan,
-            supports_bulk: true,
         }
     }
 

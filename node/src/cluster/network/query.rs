@@ -1,8 +1,8 @@
 //! Defines the wire format of the requests between members, and of their replies.
 //!
 //! **Shape**: postcard, which encodes variants and fields by position, so their order must not change. An unknown
-//! request gets no reply, which the sender treats as a failure. A variant named `Unused…` keeps the position of one that
-//! only programs before 0.9.0 needed. The hash of a path is the hash part of its name.
+//! request gets no reply, which the sender treats as a failure. A variant named `Unused…` keeps the position of one
+//! that only programs before 0.9.0 needed. The hash of a path is the hash part of its name.
 
 use std::fmt::Display;
 

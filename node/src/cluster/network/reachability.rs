@@ -12,16 +12,12 @@ use crate::cluster::network::request::ReadClock;
 use crate::sys::task::spawn;
 
 impl ClusterContext {
-    /// Nobody waits for a member that has left or is banned, or whose connection cannot carry NARs.
+    /// Nobody waits for a member that has left or is banned.
     pub(crate) fn reachability(&self, node: NodeId) -> Reachability {
         let status = self.network.status();
-        let is_unusable = match status.peer(&node) {
-            Some(peer) => !peer.supports_bulk,
-            None => {
-                status.bans.iter().any(|ban| ban.node == node)
-                    || !self.view.directory().is_current(node)
-            }
-        };
+        let is_unusable = status.peer(&node).is_none()
+            && (status.bans.iter().any(|ban| ban.node == node)
+                || !self.view.directory().is_current(node));
         if is_unusable {
             return Reachability::GivenUp;
         }

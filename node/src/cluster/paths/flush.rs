@@ -38,7 +38,7 @@ pub(crate) async fn flush(writer: &LogWriter, context: &ClusterContext) {
         return;
     }
     // One peer is enough, as it forwards the records. Another may be asleep.
-    let peers = context.network.peer_ids();
+    let peers = context.connected();
     let confirmed =
         confirmations(context, peers, CONFIRM_TIMEOUT).any(|has_log| async move { has_log });
     if !confirmed.await {
@@ -52,7 +52,7 @@ pub(crate) async fn flush(writer: &LogWriter, context: &ClusterContext) {
 pub(crate) async fn announce_departure(records: &Arc<MemberRecords>, context: &ClusterContext) {
     let commit = records.blocking(MemberRecords::announce_departure).await;
     let is_written = timeout(WRITE_TIMEOUT, commit.wait_unbounded()).await == Ok(Ok(()));
-    let peers = context.network.peer_ids();
+    let peers = context.connected();
     let confirmed: Vec<bool> = confirmations(context, peers, DEPARTURE_TIMEOUT)
         .collect()
         .await;
@@ -98,7 +98,7 @@ fn connected_persistent_members(context: &ClusterContext) -> Option<Vec<NodeId>>
     if others.is_empty() {
         return None;
     }
-    others.retain(|node| context.is_open(node));
+    others.retain(|node| context.is_connected(node));
     Some(others)
 }
 

@@ -59,7 +59,7 @@ impl ClusterContext {
     /// Connects to responsive bucket readers if needed, and returns those to try, by tier.
     async fn reachable_bucket_readers(&self, cache: CacheId) -> Vec<NodeId> {
         let mut nodes = self.bucket_readers(cache);
-        nodes.retain(|node| self.is_reachable(*node) || !self.is_open(node));
+        nodes.retain(|node| self.is_reachable(*node) || !self.is_connected(node));
         if !nodes.is_empty() {
             self.network.reach(&nodes).await;
         }

@@ -82,7 +82,7 @@ async fn connected_signers(
     id: CacheId,
     hash: StorePathHash,
 ) -> Vec<NodeId> {
-    let mut writers = context.network.peer_ids();
+    let mut writers = context.connected();
     let context = context.clone();
     blocking(move || {
         writers.retain(|node| context.view.may_sign(*node, id));

@@ -252,8 +252,8 @@ impl PathFinder {
     pub(crate) fn holders_to_dial(&self, nar: &NarHash) -> Vec<NodeId> {
         let context = &self.context;
         let mut holders = self.candidates(nar);
-        // This drops the holders whose existing connection is silent or cannot carry NARs.
-        holders.retain(|node| context.is_reachable(*node) || !context.is_open(node));
+        // This drops the holders whose existing connection is silent.
+        holders.retain(|node| context.is_reachable(*node) || !context.is_connected(node));
         // A popular NAR has many holders. If two are connected, ranking all the others would be wasted work.
         let connected = holders.iter().filter(|node| context.is_connected(node));
         if connected.count() > 1 {
@@ -490,11 +490,10 @@ impl QuerySender {
     }
 }
 
-/// Picks for each query the nearest peers that can send NARs (`supports_bulk`) and have the right to read its path
-/// (`audience`), since the query itself would reveal a private path. It blocks.
+/// Picks for each query the nearest peers that have the right to read its path (`audience`), since the query itself
+/// would reveal a private path. It blocks.
 fn assign_peers(context: &ClusterContext, mut batch: Vec<PathQuery>) -> Vec<PathQuery> {
     let mut peers = context.network.peers();
-    peers.retain(|peer| peer.supports_bulk);
     peers.sort_by_key(|peer| (peer.rtt.unwrap_or(Duration::MAX), peer.node));
     for query in &mut batch {
         query.awaited = context.audience(query.key, peers.iter().map(|peer| peer.node).collect());

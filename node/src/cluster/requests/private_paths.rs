@@ -24,7 +24,7 @@ impl ClusterContext {
         let context = self.clone();
         let mut members = blocking(move || context.members_to_query()).await;
         self.network.reach(&members).await;
-        members.retain(|node| self.is_open(node));
+        members.retain(|node| self.is_connected(node));
         // A member that joined late is missing older history, so several members are queried.
         for group in members.chunks(QUERIED_AT_ONCE) {
             let replies = join_all(group.iter().map(|node| self.query_member(*node, hashes))).await;

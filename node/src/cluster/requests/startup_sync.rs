@@ -72,7 +72,7 @@ fn is_awaiting_bucket(context: &ClusterContext) -> bool {
     let keepers = context.view.other_keepers_with_bucket();
     context.local.bucket.get().is_some()
         && !bucket.is_some_and(|bucket| bucket.has_read_journals.load(Ordering::Acquire))
-        && !keepers.iter().all(|keeper| context.is_open(keeper))
+        && !keepers.iter().all(|keeper| context.is_connected(keeper))
 }
 
 const SYNC_MAX: Duration = Duration::from_secs(3);

@@ -70,7 +70,7 @@ impl BucketIndexer {
         if !bucket.is_index_deferred() || context.is_keeper() {
             return None;
         }
-        let has_peers = !context.network.peer_ids().is_empty();
+        let has_peers = !context.connected().is_empty();
         let is_catching_up =
             has_peers && !context.view.has_caught_up() && !self.writer.paths.finder.has_synced();
         if is_catching_up || self.refresh_at.elapsed() < KEEPERS_CONNECT_WITHIN {

@@ -40,7 +40,10 @@ impl LogUpdateRoute {
     /// Determines the source from the open connections. A keeper never relies on others to read the journals for it.
     pub(super) fn current(context: &ClusterContext) -> Self {
         let keepers = context.view.other_keepers_with_bucket();
-        let present = keepers.iter().filter(|node| context.is_open(node)).count();
+        let present = keepers
+            .iter()
+            .filter(|node| context.is_connected(node))
+            .count();
         // In a large cluster, few members are connected to a keeper, and those pass its records on.
         let has_indirect_route =
             context.network.is_dialing_on_demand() && !context.network.peers().is_empty();
@@ -121,7 +124,7 @@ impl JournalLogReader {
         for (keeper, end) in std::mem::take(&mut self.unconfirmed) {
             if self.writer.context.view.replica().has_compared(keeper) {
                 self.advance(keeper, end);
-            } else if self.writer.context.is_open(&keeper) {
+            } else if self.writer.context.is_connected(&keeper) {
                 self.unconfirmed.insert(keeper, end);
             }
         }
@@ -226,7 +229,7 @@ impl JournalLogReader {
                 LogUpdateRoute::Both => position.is_some(),
                 LogUpdateRoute::Bucket => true,
             };
-            if context.is_open(&keeper) {
+            if context.is_connected(&keeper) {
                 self.compare_with(keeper, end).await;
                 continue;
             }
@@ -247,7 +250,7 @@ impl JournalLogReader {
             }
         }
         // If all keepers are connected, they send these segments themselves, so none has to be applied here.
-        if self.has_unapplied && keepers.iter().any(|keeper| !context.is_open(keeper)) {
+        if self.has_unapplied && keepers.iter().any(|keeper| !context.is_connected(keeper)) {
             self.missing.apply(&context.view, &writer.log).await;
             self.has_unapplied = false;
         }
@@ -266,7 +269,7 @@ impl JournalLogReader {
         } = &*self.writer;
         let deadline = Instant::now() + LOGS_ARRIVE_WITHIN;
         while !context.view.has_caught_up()
-            && !context.network.peer_ids().is_empty()
+            && !context.connected().is_empty()
             && Instant::now() < deadline
         {
             sleep(KEEPERS_CONNECT_WITHIN / 10).await;

@@ -32,7 +32,7 @@ pub(crate) async fn clock_ahead(
 
 /// Returns the seconds by which this node's clock is ahead of each of a few members. A negative value means behind.
 pub(crate) async fn ahead_of_members(context: &ClusterContext, time_limit: Duration) -> Vec<i64> {
-    let mut peers = context.network.peer_ids();
+    let mut peers = context.connected();
     peers.truncate(PEERS_QUERIED_MAX);
     context
         .call_each(&peers, ReadClock)

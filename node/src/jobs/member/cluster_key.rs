@@ -107,7 +107,7 @@ async fn fetch_cluster_key(
 ) -> Result<(), ClusterFileError> {
     // All peers with a record of rights are queried, because a former administrator may be the only one with the key.
     let membership = records.members.view();
-    let mut peers = context.network.peer_ids();
+    let mut peers = context.connected();
     peers.retain(|node| membership.rights_of(node).is_some());
     for node in peers {
         if let Ok(Some(text)) = context.call(node, FetchClusterKey).await

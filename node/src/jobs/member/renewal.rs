@@ -93,7 +93,7 @@ async fn request_renewal(
     certificate: Bytes,
 ) -> bool {
     let admins = context.view.admins();
-    let mut others = context.network.peer_ids();
+    let mut others = context.connected();
     others.retain(|node| !admins.contains(node));
     for peer in context.connected_first([admins, others].concat()) {
         let renewal = RenewCertificate(certificate.clone());

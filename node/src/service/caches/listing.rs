@@ -139,7 +139,7 @@ impl<'a> PathLister<'a> {
                 // In a large cluster, a disconnected member may be online, and merely not have been dialed.
                 let context = &cluster.context;
                 let may_be_on =
-                    context.is_open(&node) || context.network.status().is_on_demand(&node);
+                    context.is_connected(&node) || context.network.status().is_on_demand(&node);
                 (cluster.name_of(node), !may_be_on)
             });
             copies.holders.push(name.clone());

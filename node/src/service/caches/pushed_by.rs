@@ -120,7 +120,7 @@ async fn query_member(
 ) -> Option<PushedPaths> {
     let context = &cluster.context;
     let pages = fetch_all_pages(context, node, cache, subject);
-    if context.is_open(&node) || !context.network.is_dialing_on_demand() {
+    if context.is_connected(&node) || !context.network.is_dialing_on_demand() {
         return pages.await;
     }
     let _permit = dials.acquire().await.ok()?;

@@ -80,7 +80,7 @@ pub(crate) async fn set_rights(
     let is_older = is_of_older_version(cluster, member.node);
     cluster.context.network.reach(&[member.node]).await;
     // `reach` has dialed the member. Waiting is useless if no connection is open, or its release cannot apply rights.
-    let pending = if cluster.context.is_open(&member.node) && !is_older {
+    let pending = if cluster.context.is_connected(&member.node) && !is_older {
         !wait_until(cluster, has_arrived).await
     } else {
         !has_arrived().await
@@ -113,7 +113,7 @@ pub(crate) async fn add_admin(
     };
     cluster.context.network.reach(&[node]).await;
     let is_done = node == cluster.context.me
-        || (cluster.context.is_open(&node) && wait_until(cluster, has_key).await);
+        || (cluster.context.is_connected(&node) && wait_until(cluster, has_key).await);
     Ok(all_rights_reply(cluster, !is_done).await)
 }
 
@@ -132,7 +132,7 @@ pub(crate) async fn remove(
     require_other_admin(cluster, node)?;
     announce(cluster, node, all_rights(), |rights| rights).await?;
     cluster.context.network.reach(&[node]).await;
-    let pending = node != cluster.context.me && !cluster.context.is_open(&node);
+    let pending = node != cluster.context.me && !cluster.context.is_connected(&node);
     Ok(all_rights_reply(cluster, pending).await)
 }
 

@@ -169,7 +169,7 @@ pub(crate) fn apply_changes(cluster: &Cluster, changes: Vec<DirectoryChange>) {
 }
 
 fn ban_revoked(cluster: &Cluster) {
-    for node in cluster.context.network.peer_ids() {
+    for node in cluster.context.connected() {
         if cluster.view.is_revoked(node) {
             let context = cluster.context.clone();
             spawn(async move { context.ban_revoked(node).await });

@@ -110,7 +110,7 @@ async fn find_unaware(cluster: &Cluster, mut admitting: BTreeSet<NodeId>) -> Vec
     admitting.remove(&cluster.context.me);
     let (connected, mut away): (BTreeSet<_>, BTreeSet<_>) = admitting
         .iter()
-        .partition(|node| cluster.context.is_open(node));
+        .partition(|node| cluster.context.is_connected(node));
     // A disconnected CI job's node never comes back, so it is left out.
     away.retain(|node| !cluster.view.is_temporary(*node));
     away.extend(deliver_log(&cluster.context, connected).await);

@@ -250,19 +250,14 @@ async fn query_members(
     }
 }
 
-/// Returns "name (reason)" for a member that is online but cannot exchange paths with this node (not `is_connected`).
-/// Either it has a connection (`is_open`) that is unfit for paths, or only another peer reaches it.
+/// Returns "name (seen by …)" for a member that is online, but that only another peer reaches.
 fn describe_unreachable(cluster: &Cluster, node: NodeId) -> Option<String> {
     let context = &cluster.context;
     if context.is_connected(&node) {
         return None;
     }
-    let reason = if context.is_open(&node) {
-        "needs an upgrade to carry paths through a relay".to_owned()
-    } else {
-        format!("seen by {}", cluster.name_of(context.seen_by(&node)?))
-    };
-    Some(format!("{} ({reason})", cluster.name_of(node)))
+    let peer = cluster.name_of(context.seen_by(&node)?);
+    Some(format!("{} (seen by {peer})", cluster.name_of(node)))
 }
 
 /// Looks the path up as Nix's request would. If a public cache like cache.nixos.org has signed it, the node compares

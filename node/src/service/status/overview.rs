@@ -345,7 +345,7 @@ fn count_members(cluster: &Cluster) -> u64 {
 
 /// The other members that are connected, without CI jobs.
 fn connected_members(cluster: &Cluster) -> Vec<NodeId> {
-    let mut nodes = cluster.context.network.peer_ids();
+    let mut nodes = cluster.context.connected();
     nodes.retain(|node| !cluster.view.is_temporary(*node));
     nodes
 }

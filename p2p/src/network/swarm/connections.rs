@@ -55,7 +55,7 @@ impl SwarmTask<'_> {
                 let target = attempt.as_ref().and_then(|attempt| attempt.target.as_ref());
                 self.state.dialer.on_connected(now, node, target);
             }
-            // `None` means that the relay is gone or has too many circuits. Older relays do not enforce their limit.
+            // `None` means that the relay is gone or has too many circuits.
             Some(relay) if self.circuits_left_at(relay).is_none() => {
                 self.swarm.close_connection(id);
             }
@@ -107,9 +107,6 @@ impl SwarmTask<'_> {
             tracing::debug!(%node, "peer restarted, reconnecting");
             // The new process has missed what is sent on first connect. After the disconnect, both sides dial again.
             return self.swarm.disconnect_peer_id(peer.id).ok();
-        }
-        if let Some(server) = self.swarm.behaviour_mut().relay.as_mut() {
-            server.set_limit(peer.id, peer.circuits_max());
         }
         let connection = peer.connection(id)?;
         connection.is_identified = true;

@@ -12,13 +12,11 @@ use libp2p::{Multiaddr, PeerId};
 use crate::fetch::SourceTier;
 use crate::ids::NodeId;
 use crate::multiaddr::{is_loopback, relay_of, without_peer_id};
-use crate::network::behaviour::OLDER_PROTOCOL_VERSION;
 use crate::network::command::NetworkCommand;
 use crate::network::event::ConnectionDirection;
 use crate::network::status::PeerInfo;
 use crate::progress::FAR_ROUND_TRIP;
 use crate::transport::probe::YOUNG_CONNECTION_AGE;
-use crate::transport::relay_server::{CIRCUITS_PER_OLDER_PEER_MAX, CIRCUITS_PER_PEER_MAX};
 
 /// Pings in a row that must fail for a connection to count as dead.
 const PINGS_MISSED_MAX: u32 = 2;
@@ -113,8 +111,6 @@ pub(super) struct PeerConnections {
     pub(super) connections: Vec<PeerConnection>,
     /// Set while its only connection is a circuit that has closed.
     pub(super) rerouting: Option<PendingReroute>,
-    /// Whether it runs version 0.2.0 or earlier, which accepts few streams, and no NAR transfers (`bulk`) on a circuit.
-    pub(super) is_older_version: bool,
     pub(super) has_restarted: bool,
     /// When a request or a response last came from it.
     pub(super) last_message_at: Instant,
@@ -140,7 +136,6 @@ impl PeerConnections {
             last_message_at: first.since,
             connections: vec![first],
             rerouting: None,
-            is_older_version: false,
             has_restarted: false,
             start_id: None,
             agent: String::new(),
@@ -157,7 +152,6 @@ impl PeerConnections {
     /// This happens when a machine loses power and returns before its old connection times out. The
     /// new process has then missed the state sent on first connect, like our topic subscriptions.
     pub(super) fn record_start_id(&mut self, protocol_version: &str) -> bool {
-        self.is_older_version = protocol_version.split(' ').next() == Some(OLDER_PROTOCOL_VERSION);
         let start_id = protocol_version.chars().take(START_LEN_MAX).collect();
         let before = self.start_id.replace(start_id);
         self.has_restarted = before.is_some() && before != self.start_id;
@@ -215,18 +209,6 @@ impl PeerConnections {
         self.best().direction == ConnectionDirection::Outbound
     }
 
-    pub(super) fn supports_bulk(&self) -> bool {
-        !self.is_older_version || self.relay().is_none()
-    }
-
-    pub(super) fn circuits_max(&self) -> usize {
-        if self.is_older_version {
-            CIRCUITS_PER_OLDER_PEER_MAX
-        } else {
-            CIRCUITS_PER_PEER_MAX
-        }
-    }
-
     pub(super) fn all_but_best(&self) -> impl Iterator<Item = &PeerConnection> {
         let all = self.connections.iter();
         all.filter(|other| other.id != self.best().id)
@@ -257,7 +239,6 @@ impl PeerConnections {
             relay: best.relay,
             is_dialable: best.is_dialable,
             tier: best.tier(is_neighbour),
-            supports_bulk: self.supports_bulk(),
         }
     }
 }

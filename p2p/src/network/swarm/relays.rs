@@ -16,6 +16,7 @@ use crate::multiaddr::{is_dialable, is_loopback, through, without_peer_id};
 use crate::network::swarm::SwarmTask;
 use crate::network::swarm::peers::PeerConnections;
 use crate::relay_search::RelayRoute;
+use crate::transport::relay_server::CIRCUITS_PER_PEER_MAX;
 
 impl SwarmTask<'_> {
     /// Dials a node that is believed to be online, and tries the relays if that takes long.
@@ -76,8 +77,9 @@ impl SwarmTask<'_> {
             .iter()
             .filter(|(relay, reservation)| {
                 let open = circuits.get(*relay).copied().unwrap_or(0);
-                let peer = self.peers.get(*relay);
-                reservation.is_granted && peer.is_some_and(|peer| open < peer.circuits_max())
+                reservation.is_granted
+                    && self.peers.contains_key(*relay)
+                    && open < CIRCUITS_PER_PEER_MAX
             })
             .map(|(relay, _)| *relay)
             .collect();
@@ -89,7 +91,6 @@ impl SwarmTask<'_> {
             // Lower keys sort first, so `false` is better.
             (
                 is_last_resort,
-                peer.is_older_version,
                 !is_configured,
                 // In a large cluster, only a hub is likely connected to the target.
                 list.is_large() && !list.is_hub(relay),
@@ -101,8 +102,11 @@ impl SwarmTask<'_> {
 
     /// How many more circuits a relay can carry. `None` if it is disconnected, or already has too many.
     pub(super) fn circuits_left_at(&self, relay: NodeId) -> Option<usize> {
+        if !self.peers.contains_key(&relay) {
+            return None;
+        }
         let open = self.circuits_by_relay().remove(&relay).unwrap_or(0);
-        self.peers.get(&relay)?.circuits_max().checked_sub(open)
+        CIRCUITS_PER_PEER_MAX.checked_sub(open)
     }
 
     fn circuits_by_relay(&self) -> BTreeMap<NodeId, usize> {

@@ -23,9 +23,7 @@ impl SwarmTask<'_> {
         node: NodeId,
         reply: ReplySender<BulkStream, OpenStreamError>,
     ) {
-        if let Some(peer) = self.peers.get(&node)
-            && peer.supports_bulk()
-        {
+        if let Some(peer) = self.peers.get(&node) {
             let link = self.state.links.link_to(node);
             let bulk = &mut self.swarm.behaviour_mut().bulk;
             bulk.open(peer.id, peer.best().id, OpenStreamRequest { link, reply });

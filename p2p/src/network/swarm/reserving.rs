@@ -45,7 +45,7 @@ impl SwarmTask<'_> {
         Some(())
     }
 
-    /// Announces the circuit address of a configured relay, for use in invitations and by members of older versions.
+    /// Announces the circuit address of a configured relay, for use in invitations.
     fn announce_circuit(&mut self, address: Multiaddr) {
         tracing::info!(%address, "reachable through a relay");
         self.swarm.add_external_address(address.clone());
