@@ -2,7 +2,6 @@
 //! member connects and applies it.
 
 use attic_node_core::api::admins::{MemberRightsChange, MemberRightsReply};
-use attic_node_core::api::cluster::is_first_version;
 use attic_node_core::api::{PeerState, PeerView};
 
 use crate::args::admin::{AdminCommand, MemberCommand};
@@ -86,10 +85,6 @@ pub(super) async fn run_member(
     show_caveats(ui, &reply.caveats(node));
     if let Ok(caches) = client.caches().await {
         warn_of_unshared(ui, &reply.read, &reply.write, &caches);
-    }
-    let mut changed = members.iter().filter(|member| member.node == node);
-    if changed.any(|member| is_first_version(member.version.as_deref())) {
-        ui.warn("it runs version 0.1.0, which keeps its earlier rights: upgrade it, or revoke it");
     }
     Ok(())
 }

@@ -380,7 +380,7 @@ pub struct ClusterStatus {
     /// See [`ClusterView::lasting`].
     #[serde(default, skip_serializing_if = "is_default")]
     pub lasting: bool,
-    /// The number of administrators that have taken up their rights; 0 if only an older version has the cluster key.
+    /// The number of administrators that have taken up their rights.
     #[serde(default)]
     pub admins: u64,
     /// Whether an administrator has written a backup.
@@ -655,11 +655,6 @@ pub enum Role {
     Member,
     /// Also uploads the caches it may read to the shared bucket, and collects garbage there.
     Keeper,
-}
-
-/// Whether this is version 0.1.0, which supports neither administrators nor [`ClusterView::lasting`] memberships.
-pub fn is_first_version(version: Option<&str>) -> bool {
-    version == Some("0.1.0")
 }
 
 impl From<Role> for MemberRole {

@@ -46,7 +46,6 @@ impl From<LogChangeError> for Failure {
             LogChangeError::NotOwner | LogChangeError::Orphaned => {
                 Self::new(ErrorKind::Forbidden, error)
             }
-            LogChangeError::OldOwner => Self::new(ErrorKind::Conflict, error),
             LogChangeError::NotInLog | LogChangeError::NoKey => Self::new(ErrorKind::Busy, error),
             LogChangeError::Commit(error) => error.into(),
             LogChangeError::Cache(error) => error.into(),

@@ -9,7 +9,6 @@ use attic_p2p::ids::NodeId;
 use attic_p2p::network::{NetworkHandle, PeerInfo};
 use parking_lot::Mutex;
 
-use crate::api::cluster::is_first_version;
 use crate::config::value::{NAME_LEN_MAX, is_name_char};
 use crate::sys::clock::unix_now;
 
@@ -137,11 +136,6 @@ impl NodeLabel {
             version: program.strip_prefix(PROGRAM).and_then(sanitize_version),
             last_seen: None,
         }
-    }
-
-    /// Returns whether the node runs 0.1.0, which supports neither administrators nor lasting certificates.
-    pub(crate) fn runs_first_version(&self) -> bool {
-        is_first_version(self.version.as_deref())
     }
 }
 

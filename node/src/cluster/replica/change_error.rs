@@ -24,11 +24,6 @@ pub(crate) enum LogChangeError {
     #[error("only the node that made this cache, or an administrator, can change it")]
     NotOwner,
     #[error(
-        "the node that made this cache runs an older version, which would ignore the change: make \
-         it there, or upgrade that node, or revoke it if it is gone"
-    )]
-    OldOwner,
-    #[error(
         "the node that made this cache is revoked, and has left no key with which to change it: \
          destroy it on an administrator, and create another"
     )]

@@ -1,7 +1,6 @@
 //! Renews this node's certificate before it expires. Only an administrator can issue one.
 //!
 //! A node that dials an administrator is renewed in the handshake, but one that stays connected has to send a request.
-//! It tries every peer, because administrators of older versions are not announced. The other peers decline quickly.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -86,16 +85,13 @@ fn time_until_check(members: &MembershipState) -> Duration {
     })
 }
 
-/// Requests a renewal from each administrator and peer in turn. Returns whether one has granted it.
+/// Requests a renewal from each administrator in turn. Returns whether one has granted it.
 async fn request_renewal(
     members: &Arc<MembershipState>,
     context: &ClusterContext,
     certificate: Bytes,
 ) -> bool {
-    let admins = context.view.admins();
-    let mut others = context.connected();
-    others.retain(|node| !admins.contains(node));
-    for peer in context.connected_first([admins, others].concat()) {
+    for peer in context.connected_first(context.view.admins()) {
         let renewal = RenewCertificate(certificate.clone());
         if let Ok(Some(bytes)) = context.call(peer, renewal).await
             && let Ok(renewed) = Signed::decode(&bytes)

@@ -77,10 +77,9 @@ pub(crate) async fn set_rights(
     let terms = (role, scopes.clone());
     announce(cluster, member.node, terms, |rights| rights).await?;
     let has_arrived = || async { !cluster.view.has_pending_rights(member.node) };
-    let is_older = is_of_older_version(cluster, member.node);
     cluster.context.network.reach(&[member.node]).await;
-    // `reach` has dialed the member. Waiting is useless if no connection is open, or its release cannot apply rights.
-    let pending = if cluster.context.is_connected(&member.node) && !is_older {
+    // `reach` has dialed the member. Waiting is useless if no connection is open.
+    let pending = if cluster.context.is_connected(&member.node) {
         !wait_until(cluster, has_arrived).await
     } else {
         !has_arrived().await
@@ -99,11 +98,6 @@ pub(crate) async fn add_admin(
     node: &str,
 ) -> Result<MemberRightsReply, Failure> {
     let Certificate { node, .. } = find_member_to_change(cluster, node)?;
-    if is_of_older_version(cluster, node) {
-        let message =
-            "that node runs an older version, which knows no administrators: upgrade it first";
-        return Err(Failure::new(ErrorKind::Conflict, message));
-    }
     if !cluster.view.admins().contains(&node) {
         keyless::check_new_admin(cluster, node)?;
         announce(cluster, node, all_rights(), MemberRights::as_admin).await?;
@@ -332,10 +326,6 @@ fn require_other_admin(cluster: &Cluster, node: NodeId) -> Result<(), Failure> {
         return Err(Failure::new(ErrorKind::Conflict, message));
     }
     Ok(())
-}
-
-fn is_of_older_version(cluster: &Cluster, node: NodeId) -> bool {
-    cluster.label_of(node).runs_first_version()
 }
 
 async fn all_rights_reply(cluster: &Cluster, pending: bool) -> MemberRightsReply {

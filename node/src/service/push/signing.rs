@@ -258,7 +258,7 @@ impl RemoteSigningJob {
             let why = format!("it refers to {path}, which was not taken");
             return Err(PublishError::NotSigned(why));
         }
-        // The cache may require a signature by certain other keys. A signer of an older release would not check that.
+        // The cache may require a signature by certain other keys. Checking that here saves the transfer.
         check_required(&self.cache, info)?;
         let (request, _long_record) = self.build_request(info).await?;
         let (signers, is_any_unreachable) = self.find_signers().await?;
@@ -278,8 +278,6 @@ impl RemoteSigningJob {
                         None => outage = outage.or(Some(self.no_reply_error())),
                     }
                 }
-                // A signer of version 0.1.0 refuses every request without a token, with this text. It is skipped.
-                Some(SignReply::Refused(why)) if issuer.is_none() && why == WRONG_TOKEN => {}
                 // A refusal by the token's issuer is final.
                 Some(SignReply::Refused(why)) if issuer == Some(TokenIssuer::Node(signer)) => {
                     return Err(PublishError::NotSigned(why));
@@ -528,7 +526,6 @@ const TIME_MIN: Duration = Duration::from_secs(300);
 const SIGNERS_MAX: usize = 3;
 /// The most paths whose signatures are requested at a time.
 pub(crate) const CONCURRENT_PATHS_MAX: usize = 4;
-/// Requesters recognise this text in the replies of older signers, so it must not change.
 pub(crate) const WRONG_TOKEN: &str = "the node with the key does not take the token";
 pub(crate) const TOO_LONG: &str = "it has too many references";
 

@@ -311,7 +311,7 @@ fn is_lasting(cluster: &Cluster) -> bool {
 }
 
 /// Returns the members whose certificates are due for renewal while no administrator is connected, or dialed on demand
-/// and so possibly online. A certificate by the cluster's root key needs renewal only on release 0.1.0.
+/// and so possibly online. A certificate by the cluster's root key needs no renewal.
 fn lapsing_members(cluster: &Cluster) -> Vec<String> {
     let status = cluster.context.network.status();
     let may_be_present = |node: &NodeId| {
@@ -323,8 +323,7 @@ fn lapsing_members(cluster: &Cluster) -> Vec<String> {
         return Vec::new();
     }
     let needs_renewal = |member: &Certificate| {
-        let can_expire = member.issuer != CertIssuer::Cluster
-            || cluster.label_of(member.node).runs_first_version();
+        let can_expire = member.issuer != CertIssuer::Cluster;
         can_expire && (member.renew_after()..=member.not_after).contains(&now())
     };
     let members = cluster.view.members().into_iter().filter(needs_renewal);

@@ -95,10 +95,6 @@ impl CacheConfigWriter {
         let cache = caches.find_shared(&id).ok_or(LogChangeError::NotInLog)?;
         let logged = self.view.cache(id).ok_or(LogChangeError::NotInLog)?;
         let prefers_local = self.leads(&logged, cache.settings.left.is_some())?;
-        // A missing history means that the creator runs an older release, which would ignore a change by anybody else.
-        if !prefers_local && !logged.has_history() && self.is_creator_still_member(id) {
-            return Err(LogChangeError::OldOwner);
-        }
         let merged = self.view.directory().merged_cache(id);
         let version = logged.version;
         let mut next = merged.unwrap_or(logged);
@@ -128,13 +124,6 @@ impl CacheConfigWriter {
         }
         let signed = Signed::new(next, &Identity::from_seed(seed));
         Ok(self.writer.append_for(&cache, vec![Record::Cache(signed)]))
-    }
-
-    /// Only valid for a configuration without a history, which nobody but its creator has ever published.
-    fn is_creator_still_member(&self, id: CacheId) -> bool {
-        let creators = self.view.directory().config_authors(id);
-        let members = self.view.members();
-        members.iter().any(|member| creators.contains(&member.node))
     }
 
     /// Updates `config` to match the local settings of `cache`. The first of `config.public_keys` is the current key.
