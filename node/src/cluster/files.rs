@@ -9,7 +9,6 @@
 //! cluster/owners/<id>    keys of caches this node owns, 0600
 //! cluster/readers/<id>   keys to read private caches, 0600
 //! cluster/peers          addresses under which others were reached
-//! cluster/own-addresses  addresses that this node has had; if its data was copied, the original may run there
 //! cluster/cloned         exists once a clone (a second process with this node's identity) has run
 //! cluster/joining        the ticket's addresses; exists until the first sync is complete
 //! cluster/names          the names of other nodes

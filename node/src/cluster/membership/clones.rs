@@ -2,23 +2,20 @@
 //!
 //! Other members mistake each copy's connection for a restart of the other copy, so neither stays connected. In each
 //! handshake a node signs a note about its current start, and members hand such notes back. From them,
-//! [`CloneDetector`] proves that two starts overlap. Older members do not hand notes back, so a node without a lasting
-//! connection also dials its own former addresses, where the original may run.
+//! [`CloneDetector`] proves that two starts overlap.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use attic_p2p::Multiaddr;
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::NodeId;
 use attic_p2p::membership::clone_detection::CloneDetector;
-use attic_p2p::network::{NetworkHandle, NetworkStatus};
+use attic_p2p::network::NetworkHandle;
 use attic_p2p::transport::gate::{AdmissionGate, GateResponse, RefusalReason};
-use futures::future::{BoxFuture, join_all};
+use futures::future::BoxFuture;
 use parking_lot::Mutex;
 
 use crate::cluster::files::ClusterFiles;
-use crate::cluster::network::addresses::{AddressScope, ip_of};
 use crate::sys::clock::until_next_second;
 use crate::sys::file::FileError;
 use crate::sys::random::random;
@@ -35,8 +32,6 @@ struct CloneEvidence {
     /// When the latest proof arrived. It is cleared when the clone is gone.
     proven_at: Option<Instant>,
     was_proven: bool,
-    /// Whether there was a handshake since the last step of the [`CloneWatcher`].
-    had_handshake: bool,
 }
 
 impl CloneTracker {
@@ -45,7 +40,6 @@ impl CloneTracker {
             detector: CloneDetector::new(identity.clone(), u64::from_le_bytes(random())),
             proven_at: None,
             was_proven: false,
-            had_handshake: false,
         });
         Self { files, state }
     }
@@ -70,7 +64,6 @@ impl CloneTracker {
 
     fn receive_handshake(&self, remote: NodeId, message: &[u8]) {
         let mut state = self.state.lock();
-        state.had_handshake = true;
         if !state.detector.receive(remote, message) {
             return;
         }
@@ -81,25 +74,19 @@ impl CloneTracker {
     }
 }
 
-/// The background worker that dials this node's former addresses to find a clone, and notices when it is gone.
+/// The background worker that records on disk that a clone has run, and notices when it is gone.
 pub(crate) struct CloneWatcher {
     clones: Arc<CloneTracker>,
     network: NetworkHandle,
-    /// This node's current and former addresses, the newest first. `is_saved` is whether [`OWN_ADDRESSES`] has them.
-    known: Vec<Multiaddr>,
-    is_saved: bool,
     /// Whether this process has written the [`CLONED`] file.
     is_marked: bool,
 }
 
 impl CloneWatcher {
     pub(crate) fn new(clones: &Arc<CloneTracker>, network: &NetworkHandle) -> Self {
-        let saved = clones.files.list(OWN_ADDRESSES);
         Self {
             clones: Arc::clone(clones),
             network: network.clone(),
-            known: saved.lines().flat_map(str::parse).collect(),
-            is_saved: true,
             is_marked: false,
         }
     }
@@ -115,27 +102,12 @@ impl Worker for CloneWatcher {
     async fn step(&mut self) -> Result<Duration, FileError> {
         let clones = &self.clones;
         let status = self.network.status();
-        self.is_saved &= !remember_addresses(&mut self.known, &status.listen_addresses);
-        let had_handshake = std::mem::take(&mut clones.state.lock().had_handshake);
         if status.peers.iter().any(|peer| peer.since.elapsed() > QUIET) {
             clones.expire_proof();
-        } else if had_handshake {
-            let former = self
-                .known
-                .iter()
-                .filter(|address| is_vacated(address, &status));
-            // No connection lasts, which suggests a clone. The handshakes bring any proof, so the results are ignored.
-            join_all(former.map(|address| self.network.dial(address.clone()))).await;
         }
         if !self.is_marked && clones.is_clone_running() {
             clones.files.save_text(CLONED, String::new()).await?;
             self.is_marked = true;
-        }
-        if !self.is_saved {
-            let lines = self.known.iter().map(|address| format!("{address}\n"));
-            let text: String = lines.collect();
-            clones.files.save_text(OWN_ADDRESSES, text).await?;
-            self.is_saved = true;
         }
         Ok(until_next_second())
     }
@@ -179,36 +151,7 @@ impl<G: AdmissionGate> AdmissionGate for CloneDetectingGate<G> {
     }
 }
 
-/// Puts the `current` addresses that other machines can dial at the front of the list. Returns whether one is new.
-fn remember_addresses(known: &mut Vec<Multiaddr>, current: &[Multiaddr]) -> bool {
-    let current: Vec<Multiaddr> = current
-        .iter()
-        .filter(|address| {
-            ip_of(address).is_some() && AddressScope::of(address) == AddressScope::Routed
-        })
-        .take(OWN_ADDRESSES_MAX)
-        .cloned()
-        .collect();
-    if current.iter().all(|address| known.contains(address)) {
-        return false;
-    }
-    known.retain(|address| !current.contains(address));
-    known.splice(..0, current);
-    known.truncate(OWN_ADDRESSES_MAX);
-    true
-}
-
-/// Returns whether neither this machine nor a connected peer has the IP address of `address`.
-fn is_vacated(address: &Multiaddr, status: &NetworkStatus) -> bool {
-    let peer_addresses = status.peers.iter().flat_map(|peer| &peer.addresses);
-    let mut taken = status.listen_addresses.iter().chain(peer_addresses);
-    taken.all(|other| ip_of(other) != ip_of(address))
-}
-
 /// This marker file exists once a clone has run.
 const CLONED: &str = "cloned";
-/// This file lists the node's latest addresses, one per line.
-const OWN_ADDRESSES: &str = "own-addresses";
-const OWN_ADDRESSES_MAX: usize = 8;
 /// A clone is gone when a connection has lasted this long, and no proof has come meanwhile.
 const QUIET: Duration = Duration::from_secs(10);

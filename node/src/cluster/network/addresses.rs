@@ -334,7 +334,7 @@ pub(crate) fn peer_addresses(peer: &PeerInfo) -> Vec<Multiaddr> {
 }
 
 /// Returns the IP address in `address`, or `None` for a relayed address or a host name.
-pub(crate) fn ip_of(address: &Multiaddr) -> Option<IpAddr> {
+fn ip_of(address: &Multiaddr) -> Option<IpAddr> {
     if is_circuit(address) {
         return None;
     }
