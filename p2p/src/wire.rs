@@ -32,8 +32,8 @@
 //! | 19 | [`Frame::Intent`] | responder | sections, `u32` each |
 //!
 //! An *object* is a NAR with one particular chunking, and is sent as a NarHash and a manifest id, 64 bytes. A bare
-//! number after a field is its length in bytes. Frames 16 and 17 add fields to the request that follows them; they are
-//! separate frames so that older versions skip them.
+//! number after a field is its length in bytes. Frames 16 and 17 add fields to the request that follows them. A request
+//! without frame 16 is malformed.
 
 mod credit;
 mod decoder;

@@ -33,7 +33,7 @@ impl AnnouncedNar {
         ChunkedNarId {
             nar: self.nar,
             manifest: self.manifest,
-            cache: Some(self.cache),
+            cache: self.cache,
         }
     }
 }

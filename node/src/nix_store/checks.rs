@@ -27,11 +27,10 @@ use crate::sys::log::chain;
 use crate::sys::stamp::FileStamp;
 
 /// How closely a path is compared with Nix's record of it.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum CheckLevel {
     /// Compares only the size, and reads no file. That is enough if the bytes are verified later.
     Size,
-    #[default]
     Hash,
 }
 

@@ -87,7 +87,7 @@ impl BucketNarOffers {
             return None;
         }
         let object = ChunkedNarId {
-            cache: Some(cache),
+            cache,
             nar: request.nar,
             manifest: request.manifest,
         };

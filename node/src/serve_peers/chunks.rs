@@ -193,10 +193,8 @@ impl ChunkServer {
                     chunk,
                     offer,
                 } => {
-                    if let Some(cache) = object.cache
-                        && let Some(offer) = offer
-                    {
-                        self.offers.insert(task, (cache, offer));
+                    if let Some(offer) = offer {
+                        self.offers.insert(task, (object.cache, offer));
                     }
                     self.read(task, object, chunk);
                 }

@@ -206,39 +206,3 @@ proptest! {
         fuzz::certificate(&bytes);
     }
 }
-
-#[test]
-fn a_query_for_a_piece_is_understood_across_versions() {
-    /// The variants of the released versions, up to that for a piece.
-    #[derive(Debug, PartialEq, serde::Serialize, serde::Deserialize)]
-    enum ReleasedStoreQuery {
-        Changed,
-        Offer,
-        Filter,
-        Path,
-        Nar(CacheId, StorePathHash, NarHash, u64),
-    }
-    let cache = CacheId::from_bytes([1; 16]);
-    let hash = StorePathHash::from_bytes([2; 20]);
-    let nar = NarHash::from_bytes([3; 32]);
-    let query = |base| NixStoreQuery::Nar {
-        cache,
-        hash,
-        nar,
-        piece: 7,
-        check: CheckLevel::Hash,
-        takes_any_region: false,
-        base,
-    };
-    let released = ReleasedStoreQuery::Nar(cache, hash, nar, 7);
-    let old_bytes = postcard::to_stdvec(&released).unwrap();
-    assert_eq!(postcard::from_bytes(&old_bytes), Ok(query(None)));
-    let base = (
-        DeltaBaseName { path: hash, nar },
-        BaseRegion { offset: 1, len: 2 },
-    );
-    let new_bytes = postcard::to_stdvec(&query(Some(base))).unwrap();
-    let without_check = postcard::to_stdvec(&(&released, Some(base))).unwrap();
-    assert_eq!(postcard::from_bytes(&without_check), Ok(query(Some(base))));
-    assert_eq!(postcard::from_bytes(&new_bytes), Ok(released));
-}

@@ -502,8 +502,8 @@ fn queries(cache: CacheId, secret: &PrivateFixture, token: &str) -> Vec<PeerQuer
 }
 
 /// Queries whose answers may differ. `Sync` brings the encrypted records, whose number, size, time
-/// and author security.md lists. `Clock` is the time, and the other two count the neighbours that fetch paths.
-const QUERIES_THAT_DIFFER: [&str; 4] = ["Sync", "Clock", "EnterCrowd", "OtherRecipients"];
+/// and author security.md lists. `Clock` is the time, and `EnterCrowd` counts the neighbours that fetch paths.
+const QUERIES_THAT_DIFFER: [&str; 3] = ["Sync", "Clock", "EnterCrowd"];
 
 /// serde lists the variants of an enum when it meets an unknown one.
 fn variants<T: DeserializeOwned + std::fmt::Debug>() -> Vec<String> {

@@ -7,7 +7,7 @@ use attic_store::delta::BaseRegion;
 
 use super::requester::{PART_LEN, READING_REMOTE_MAX};
 use super::*;
-use crate::ids::ManifestId;
+use crate::ids::{CacheId, ManifestId};
 use crate::wire::DeltaBaseName;
 use crate::wire::{CREDIT_WINDOW, HeldSections, NarLayout, OTHERS_MAX, SectionSet};
 
@@ -25,7 +25,7 @@ fn object() -> ChunkedNarId {
     ChunkedNarId {
         nar: NarHash::from_bytes([1; 32]),
         manifest: ManifestId::from_bytes([2; 32]),
-        cache: None,
+        cache: CacheId::from_bytes([3; 16]),
     }
 }
 

@@ -15,8 +15,7 @@ pub struct WireDecoder {
     buffer: BytesMut,
     /// Bytes still to come of a frame of an unknown type.
     skip: usize,
-    /// The next request's cache and base. They arrive in frames of their own before it, so that older versions skip
-    /// them.
+    /// The next request's cache and base. They arrive in frames of their own before it.
     prefixes: RequestPreamble,
     failure: Option<FrameDecodeError>,
 }

@@ -67,8 +67,8 @@ impl Frame {
         match self {
             Self::HaveQuery { object, .. }
             | Self::Get { object, .. }
-            | Self::ManifestQuery { object, .. } => object.cache,
-            Self::GetMany { objects, .. } => objects.first()?.cache,
+            | Self::ManifestQuery { object, .. } => Some(object.cache),
+            Self::GetMany { objects, .. } => Some(objects.first()?.cache),
             _ => None,
         }
     }

@@ -35,8 +35,8 @@ pub type RequestNumber = u32;
 pub struct ChunkedNarId {
     pub nar: NarHash,
     pub manifest: ManifestId,
-    /// The cache that the request is for. Older versions omit it.
-    pub cache: Option<CacheId>,
+    /// The cache that the request is for.
+    pub cache: CacheId,
 }
 
 /// Identifies the base of a delta, which is an older NAR of the request's cache.

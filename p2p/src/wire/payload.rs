@@ -55,7 +55,7 @@ pub(super) fn read_frame(
     payload: &mut Bytes,
 ) -> Option<Frame> {
     let (kind, flags, req) = header;
-    let object = |payload: &mut Bytes| read_object(payload, preamble.cache);
+    let object = |payload: &mut Bytes| read_object(payload, preamble.cache?);
     let frame = match kind {
         kind::HELLO => Frame::Hello(StreamHello {
             protocol: payload.try_get_u16().ok()?,
@@ -190,7 +190,7 @@ fn read_range(payload: &mut Bytes) -> Option<ChunkRange> {
     (count > 0).then_some(ChunkRange { first, count })
 }
 
-fn read_object(payload: &mut Bytes, cache: Option<CacheId>) -> Option<ChunkedNarId> {
+fn read_object(payload: &mut Bytes, cache: CacheId) -> Option<ChunkedNarId> {
     Some(ChunkedNarId {
         nar: NarHash::from_bytes(read_array(payload)?),
         manifest: ManifestId::from_bytes(read_array(payload)?),

@@ -15,7 +15,7 @@ fn object(seed: u8) -> ChunkedNarId {
     ChunkedNarId {
         nar: NarHash::from_bytes([seed; 32]),
         manifest: ManifestId::from_bytes([!seed; 32]),
-        cache: Some(CacheId::from_bytes([7; 16])),
+        cache: CacheId::from_bytes([7; 16]),
     }
 }
 
@@ -172,18 +172,19 @@ fn unknown_types_are_skipped_by_length() {
     }
 }
 
-/// Older decoders skip the cache frame and read the same request. The cache does not carry over to later requests.
 #[test]
-fn cache_frame_applies_only_to_the_next_request() {
-    let [of_cache, of_none] = [object(1).cache, None].map(|cache| {
-        let object = ChunkedNarId { cache, ..object(1) };
-        Frame::ManifestQuery { req: 1, object }
-    });
-    let with = of_cache.encode().to_vec();
-    let without = of_none.encode().to_vec();
-    assert_eq!(&with[HEADER_LEN + CACHE_LEN..], &without[..]);
-    let both = [with, without].concat();
-    assert_eq!(decode(&both, 5), Ok(vec![of_cache, of_none]));
+fn every_request_needs_a_cache_frame_of_its_own() {
+    let query = Frame::ManifestQuery {
+        req: 1,
+        object: object(1),
+    };
+    let with = query.encode().to_vec();
+    let without = &with[HEADER_LEN + CACHE_LEN..];
+    assert_eq!(decode(&with, 5), Ok(vec![query]));
+    for bytes in [without, &[&with[..], without].concat()[..]] {
+        let malformed = FrameDecodeError::Malformed(kind::MANIFEST_QUERY);
+        assert_eq!(decode(bytes, 5), Err(malformed));
+    }
     let cut = [header(kind::CACHE, 15), vec![0; 15]].concat();
     let malformed = FrameDecodeError::Malformed(kind::CACHE);
     assert_eq!(decode(&cut, 100), Err(malformed));
@@ -293,7 +294,8 @@ proptest! {
         let _ = decode(&bytes, 7);
         // And behind a header that fits, so that payloads are reached.
         for kind in 1..=16 {
-            let mut framed = header(kind, bytes.len() as u32);
+            let mut framed = [header(kind::CACHE, CACHE_LEN as u32), vec![7; CACHE_LEN]].concat();
+            framed.extend(header(kind, bytes.len() as u32));
             framed.extend(&bytes);
             let _ = decode(&framed, 600);
         }

@@ -44,8 +44,8 @@ use attic_p2p::record::{
 use attic_p2p::segment::{ForkProof, Segment, SegmentId, SegmentPosition};
 use attic_p2p::signed::Signed;
 use attic_p2p::wire::{
-    ChunkRange, ChunkedNarId, Frame, HeldSections, RequestErrorCode, RequestPriority, SectionSet,
-    StreamHello, WireDecoder,
+    ChunkRange, ChunkedNarId, Frame, HEADER_LEN, HeldSections, RequestErrorCode, RequestPriority,
+    SectionSet, StreamHello, WireDecoder,
 };
 use attic_store::{NarHash, SecretKey, StoreDir};
 use bytes::Bytes;
@@ -736,11 +736,7 @@ fn golden_frames() {
     let object = ChunkedNarId {
         nar: NarHash::from_bytes([1; 32]),
         manifest: ManifestId::from_bytes([2; 32]),
-        cache: None,
-    };
-    let of_cache = ChunkedNarId {
-        cache: Some(CacheId::from_bytes([3; 16])),
-        ..object
+        cache: CacheId::from_bytes([3; 16]),
     };
     let req = 0x0102_0304;
     let mut some = SectionSet::empty(11);
@@ -798,10 +794,15 @@ fn golden_frames() {
     let objects = vec![object, object];
     let retry = Duration::from_millis(250);
     let nodes = vec![NodeId::from_bytes([1; 32]), NodeId::from_bytes([2; 32])];
+    let decode = |bytes: &[u8]| {
+        let mut decoder = WireDecoder::new();
+        decoder.feed(bytes);
+        decoder.next().transpose().ok_or(None)?.map_err(Some)
+    };
+    let encode = |frame: &Frame| frame.encode().to_vec();
     for (name, frame) in [
         ("hello", Frame::Hello(hello)),
-        ("have-query", query(object)),
-        ("have-query-of-cache", query(of_cache)),
+        ("have-query-of-cache", query(object)),
         ("have-nothing", have(HeldSections::Nothing)),
         ("have-complete", have(HeldSections::Complete)),
         ("have-partial", have(HeldSections::Partial(some))),
@@ -813,10 +814,8 @@ fn golden_frames() {
             },
         ),
         ("have-delta", Frame::HaveDelta { req, sections }),
-        ("get", get(object, None)),
-        ("get-with-base", get(of_cache, Some(Box::new(base)))),
+        ("get-with-base", get(object, Some(Box::new(base)))),
         ("delta", delta),
-        ("get-many", Frame::GetMany { req, objects }),
         ("data", data(false)),
         ("data-last", data(true)),
         ("busy", Frame::Busy { req, retry }),
@@ -829,17 +828,30 @@ fn golden_frames() {
         ("error-internal", error(RequestErrorCode::Internal)),
         ("error-other", error(RequestErrorCode::Other(700))),
         ("credit", Frame::Credit { bytes: 1 << 20 }),
-        ("manifest-query", Frame::ManifestQuery { req, object }),
         ("manifest", manifest),
         ("others", Frame::Others { req, nodes }),
     ] {
-        let decode = |bytes: &[u8]| {
-            let mut decoder = WireDecoder::new();
-            decoder.feed(bytes);
-            decoder.next().transpose().ok_or(None)?.map_err(Some)
-        };
-        let encode = |frame: &Frame| frame.encode().to_vec();
         golden.check(&format!("frame-{name}"), frame, encode, decode);
+    }
+    // These requests are stored without the frame of their cache, which precedes each.
+    let cache_frame = encode(&query(object))[..HEADER_LEN + 16].to_vec();
+    for (name, frame) in [
+        ("have-query", query(object)),
+        ("get", get(object, None)),
+        ("get-many", Frame::GetMany { req, objects }),
+        ("manifest-query", Frame::ManifestQuery { req, object }),
+    ] {
+        golden.check(
+            &format!("frame-{name}"),
+            frame,
+            |frame| {
+                encode(frame)
+                    .strip_prefix(&cache_frame[..])
+                    .unwrap()
+                    .to_vec()
+            },
+            |bytes| decode(&[&cache_frame[..], bytes].concat()),
+        );
     }
     golden.finish("frames");
 }

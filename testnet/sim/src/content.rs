@@ -46,7 +46,7 @@ impl NarCatalog {
         let object = ChunkedNarId {
             nar: path.info.nar_hash,
             manifest: path.manifest,
-            cache: Some(path.cache),
+            cache: path.cache,
         };
         let nar = SimulatedNar {
             hash: *path.info.path.hash(),

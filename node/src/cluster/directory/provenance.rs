@@ -15,7 +15,7 @@
 //! Proofs of possession would save the transfer, but both sides would have to read the chunks.
 //!
 //! Public data is not protected. Leftover chunks of a destroyed private cache are protected until collection only if
-//! the node has another private cache. Older releases name no cache in requests, so they remain open to this attack.
+//! the node has another private cache.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -99,7 +99,7 @@ impl NarProvenance {
 
         self.was_supplied(&object)
             || self.is_reuse_harmless(cache, &object)
-            || (self.belongs_to(cache, &object) && has_manifest(&self.local, &object))
+            || (self.belongs_to(&object) && has_manifest(&self.local, &object))
     }
 
     /// Like `may_reuse`, but for a complete local NAR. Only its own chunks are read, so any manifest will do. Blocks.
@@ -107,7 +107,7 @@ impl NarProvenance {
         let cache = announced.cache;
         let object = announced.object();
 
-        self.is_reuse_harmless(cache, &object) || self.belongs_to(cache, &object)
+        self.is_reuse_harmless(cache, &object) || self.belongs_to(&object)
     }
 
     /// Returns whether the record's frames come from a member that may sign for every cache.
@@ -179,13 +179,10 @@ impl NarProvenance {
         dots.any(|dot| may_read_all(dot.node) || self.view.directory().was_declared_durable(dot))
     }
 
-    /// Returns whether a local NAR belongs to a cache: a local path of the cache has it, or its announcer can read it
+    /// Returns whether a local NAR belongs to its cache: a local path of the cache has it, or its announcer can read it
     /// here through another cache. This call blocks.
-    fn belongs_to(&self, cache: CacheId, object: &ChunkedNarId) -> bool {
-        let object = &ChunkedNarId {
-            cache: Some(cache),
-            ..*object
-        };
+    fn belongs_to(&self, object: &ChunkedNarId) -> bool {
+        let cache = object.cache;
         let nar = &object.nar;
         let has_nar =
             |local: &Cache| matches!(self.local.store.exposes_nar(&local.name, nar), Ok(true));
@@ -210,18 +207,12 @@ impl NarProvenance {
 
 impl PeerAccessControl for NarProvenance {
     fn access(&self, peer: NodeId, object: &ChunkedNarId) -> PeerChunkAccess {
-        let snapshot = self.local.caches.snapshot();
-        let readable: Vec<CacheId> = snapshot
-            .values()
-            .filter_map(|local| local.settings.shared_as)
-            // Older releases name no cache in their requests.
-            .filter(|id| object.cache.is_none_or(|cache| cache == *id))
-            .filter(|id| self.view.may_read(peer, *id))
-            .collect();
-        if readable.iter().any(|id| self.belongs_to(*id, object)) {
-            PeerChunkAccess::Full
-        } else if readable.is_empty() {
+        if self.local.caches.find_shared(&object.cache).is_none()
+            || !self.view.may_read(peer, object.cache)
+        {
             PeerChunkAccess::Denied
+        } else if self.belongs_to(object) {
+            PeerChunkAccess::Full
         } else {
             PeerChunkAccess::DownloadsOnly
         }

@@ -1,6 +1,6 @@
 //! Defines the messages with which a member fetches paths straight from the Nix store of another member, the *sharer*.
 //! The sharer describes the paths that it offers with a filter, which works like a Bloom filter. NARs travel in pieces
-//! of 512 KiB. A member of an older version drops these messages.
+//! of 512 KiB.
 
 use attic_p2p::control::RESPONSE_LEN_MAX;
 use attic_p2p::ids::CacheId;
@@ -8,7 +8,7 @@ use attic_p2p::wire::DeltaBaseName;
 use attic_store::delta::BaseRegion;
 use attic_store::{NarHash, PathInfo, StorePathHash};
 use bytes::Bytes;
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Serialize};
 
 use crate::api::diagnosis::PathOfferStatus;
 use crate::nix_store::checks::CheckLevel;
@@ -33,20 +33,16 @@ pub(crate) enum NixStoreQuery {
         nar: NarHash,
         piece: u64,
         /// A byte range of an older NAR that the sender has. It allows the reply [`NixStoreReply::Delta`], which is
-        /// compressed against that range. Older versions ignore the fields from here on.
-        #[serde(default, deserialize_with = "or_default")]
+        /// compressed against that range.
         base: Option<(DeltaBaseName, BaseRegion)>,
         /// [`CheckLevel::Size`] allows the reply [`NixStoreReply::Unhashed`].
-        #[serde(default, deserialize_with = "or_default")]
         check: CheckLevel,
         /// Lets the sharer choose another byte range of the older NAR, and reply [`NixStoreReply::RegionDelta`].
-        #[serde(default, deserialize_with = "or_default")]
         takes_any_region: bool,
     },
     /// Requests whether a path is offered, and if not, why.
     Explain { cache: CacheId, hash: StorePathHash },
-    /// Requests the narinfos of those paths that are offered, and of some of their closure: see [`encode_paths`]. It is
-    /// sent only to a member whose log says that it understands this request.
+    /// Requests the narinfos of those paths that are offered, and of some of their closure: see [`encode_paths`].
     Paths {
         cache: CacheId,
         hashes: Vec<StorePathHash>,
@@ -112,13 +108,6 @@ pub(crate) fn decode_paths(frame: &[u8]) -> Option<Vec<PathInfo>> {
 pub(crate) fn path_weight(info: &PathInfo) -> usize {
     let other_lines = serde_json::to_vec(&info.other_lines).map_or(0, |json| json.len());
     256 + 64 * info.references.len() + 128 * info.signatures.len() + other_lines
-}
-
-/// Deserializes a trailing field, or returns its default if the query comes from an older version and ends before it.
-fn or_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(
-    deserializer: D,
-) -> Result<T, D::Error> {
-    Ok(T::deserialize(deserializer).unwrap_or_default())
 }
 
 /// The maximum length of the JSON list. It fits into a reply even if it does not compress.

@@ -99,8 +99,6 @@ pub(crate) enum PeerQuery {
     /// Joins the queue of nearby nodes that fetch paths from the peer which a public cache has too. They share an
     /// internet line, so they take turns to test if that cache is faster. The reply is the sender's position.
     EnterCrowd,
-    /// Version 0.8 sends this instead of `EnterCrowd` to tell a busy peer from a slow one. It gets only the count.
-    OtherRecipients,
 }
 
 /// Names a NAR and its manifest, which the receiver should serve to the sender from its bucket.
@@ -178,7 +176,6 @@ pub(crate) enum PeerReply {
     WatchPushes(bool),
     Pushing,
     EnterCrowd(SpeedTestPosition),
-    OtherRecipients(u32),
 }
 
 /// The paths and keys that a peer knows to belong to private caches. It covers only caches that the requester may read.
@@ -566,7 +563,6 @@ mod tests {
             (PeerQuery::WatchPushes, "1a".into()),
             (PeerQuery::Pushing, "1b".into()),
             (PeerQuery::EnterCrowd, "1c".into()),
-            (PeerQuery::OtherRecipients, "1d".into()),
             (from_bucket, format!("19{one}{three}{three}")),
             (in_bucket, format!("18{one}01{two}{}", &three[..16])),
             (
@@ -638,7 +634,6 @@ mod tests {
             (PeerReply::Keep(vec![KeepReply::Promised]), "130100"),
             (PeerReply::WatchPushes(true), "1801"),
             (PeerReply::Pushing, "19"),
-            (PeerReply::OtherRecipients(7), "1b07"),
             (
                 PeerReply::EnterCrowd(SpeedTestPosition {
                     others: 9,

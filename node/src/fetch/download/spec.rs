@@ -68,7 +68,7 @@ impl DownloadKey {
     /// Returns the key for a NAR that is fetched in chunks from the cluster. `object` is how peers name it in requests.
     pub(crate) fn from_object(object: &ChunkedNarId) -> Self {
         Self {
-            cache: object.cache,
+            cache: Some(object.cache),
             manifest: Some(object.manifest),
             ..Self::new(Origin::Peer, object.nar)
         }

@@ -134,10 +134,6 @@ fn respond_blocking(cluster: &Arc<Cluster>, from: NodeId, query: PeerQuery) -> O
             let position = cluster.exchange.test_queue().enter(from, Instant::now());
             Some(PeerReply::EnterCrowd(position))
         }
-        PeerQuery::OtherRecipients => {
-            let position = cluster.exchange.test_queue().enter(from, Instant::now());
-            Some(PeerReply::OtherRecipients(position.others))
-        }
         PeerQuery::Clock => Some(PeerReply::Clock(unix_now())),
         PeerQuery::Countersign { cache, hashes } => {
             Some(sign_for_peer(&cluster.context, from, cache, &hashes))

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use attic_p2p::control::REQUEST_DEADLINE;
 use attic_p2p::ids::{CacheId, NodeId};
-use attic_p2p::record::{OriginalPush, PathRecord};
+use attic_p2p::record::PathRecord;
 use attic_store::{ImportError, Lease, PathInfo};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -158,20 +158,20 @@ fn sign(
 }
 
 /// Refuses a path that was quarantined after the last quarantine that the requester has seen, since publishing it would
-/// lift the new one. Older versions, recognised by an `Unstated` origin, do not report what they saw, and always pass.
+/// lift the new one.
 fn refuse_unseen_quarantine(cluster: &Cluster, record: &PathRecord) -> Result<(), SignReply> {
     let PathVersion { hash, nar } = PathVersion::of(&record.info);
     let (view, cache) = (&cluster.view, record.cache);
     let quarantine = view.directory().quarantine_of_version(cache, hash, nar);
-    if record.origin != OriginalPush::Unstated && quarantine > record.seen_quarantine {
+    if quarantine > record.seen_quarantine {
         let why = "the path was quarantined meanwhile";
         return Err(SignReply::Failed(why.to_owned()));
     }
     Ok(())
 }
 
-/// Keeps a CI job from pushing a private cache's path to a public one unnoticed. Older jobs do not check that
-/// themselves. The job learns only of caches that it may read, or whose signature it presents.
+/// Keeps a CI job from pushing a private cache's path to a public one unnoticed. The job learns only of caches that
+/// it may read, or whose signature it presents.
 fn refuse_private(
     cluster: &Cluster,
     cache: &Cache,

@@ -169,7 +169,7 @@ impl SimulatedWorld {
                 let object = ChunkedNarId {
                     nar: attic_store::NarHash::of(&self.random.bytes(8)),
                     manifest: attic_p2p::ids::ManifestId::of(&[]),
-                    cache: Some(self.credentials.cache()),
+                    cache: self.credentials.cache(),
                 };
                 let req = self.random.bits() as u32;
                 self.send_frame(
