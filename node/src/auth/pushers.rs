@@ -17,7 +17,7 @@ use crate::sys::clock::unix_now;
 
 /// The files that list the paths which each token subject has pushed. All methods block on the disk.
 pub(crate) struct SubjectPushLog {
-    /// The single file used by earlier versions. Shard names derive from it.
+    /// The path from which the names of the shards derive.
     pub(crate) file: PathBuf,
     /// Held while a file is appended to or rotated.
     writing: Mutex<()>,
@@ -91,9 +91,8 @@ impl SubjectPushLog {
     pub(crate) fn pushed_by(&self, subject: &str, cache: &CacheName) -> io::Result<PushedPaths> {
         let mut pushed = PushedPaths::default();
         let own = self.shard_file(subject);
-        let old = self.file.clone();
         // The newer file is read first. If it is rotated meanwhile, it is then read again as the earlier one.
-        for file in [own.clone(), earlier(&own), old.clone(), earlier(&old)] {
+        for file in [own.clone(), earlier(&own)] {
             let file = match File::open(file) {
                 Err(error) if error.kind() == ErrorKind::NotFound => continue,
                 file => file?,
@@ -171,19 +170,6 @@ mod tests {
         check(&pushers, ("ci", &other), &[4], false);
         check(&pushers, (odd, &main), &[3], false);
         check(&pushers, ("", &main), &[], false);
-    }
-
-    /// Earlier versions wrote all in one file.
-    #[test]
-    fn old_files_are_read() {
-        let (dir, pushers, main) = empty();
-        for (name, number) in [("pushers.jsonl", 1), ("pushers.earlier.jsonl", 2)] {
-            let path = path(number);
-            let line = format!(r#"{{"at":1700000000,"by":"ci","cache":"main","path":"{path}"}}"#);
-            fs::write(dir.path().join(name), line + "\n").unwrap();
-        }
-        pushers.record("ci", &main, vec![path(3)]).unwrap();
-        check(&pushers, ("ci", &main), &[1, 2, 3], false);
     }
 
     /// A heavy pusher must not silently erase its own history, or that of all others.

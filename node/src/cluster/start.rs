@@ -315,7 +315,7 @@ fn load(
         given: Mutex::default(),
         unsaved: Mutex::default(),
     };
-    let outbox = Outbox::open(&files.path("outbox"), view.log_end());
+    let outbox = Outbox::open(&files.path("outbox"));
     Ok((keys, outbox.map_err(ClusterStartError::Log)?))
 }
 

@@ -75,8 +75,7 @@ pub(super) async fn print_stayed(context: &Context, args: &QueueDirArgs, json: b
     Ok(())
 }
 
-/// Returns the store paths with their reasons: first those that have one, and then by name. Of a build that an older
-/// version has recorded, only the hash is known.
+/// Returns the store paths with their reasons: first those that have one, and then by name.
 async fn find_stayed(
     context: &Context,
     args: &QueueDirArgs,
@@ -90,16 +89,12 @@ async fn find_stayed(
     {
         builds.retain(|hash, _| unsent.contains(hash));
     }
-    let mut builds: Vec<_> = builds.into_iter().collect();
-    builds.sort_by_cached_key(|(_, build)| {
-        let build = build.as_ref()?;
-        Some((build.reason.is_none(), build.path.name().to_owned()))
-    });
+    let mut builds: Vec<_> = builds.into_values().collect();
+    builds.sort_by_cached_key(|build| (build.reason.is_none(), build.path.name().to_owned()));
     let store_dir = LocalStore::assumed().store_dir;
-    let texts = builds.into_iter().map(|(hash, build)| match build {
-        Some(build) => (build.path.full(&store_dir), build.reason),
-        None => (hash.to_string(), None),
-    });
+    let texts = builds
+        .into_iter()
+        .map(|build| (build.path.full(&store_dir), build.reason));
     Ok(texts.collect())
 }
 

@@ -24,8 +24,6 @@ pub enum BuildDropCause {
     TooOld = b'o',
     /// See [`DroppedBuildCounts::queue_full`].
     QueueFull = b'f',
-    /// See [`DroppedBuildCounts::reserved`]. Only version 0.5.0 counts them this way.
-    Reserved = b'r',
 }
 
 /// Reads the counts of a queue. Deletes those that are too old, and the reserved builds that have
@@ -56,7 +54,6 @@ pub fn read(
         dropped.too_old += count(BuildDropCause::TooOld);
         dropped.queue_full += count(BuildDropCause::QueueFull);
         dropped.queue_full += marks.iter().filter(|mark| **mark == 0).count() as u64;
-        dropped.reserved += count(BuildDropCause::Reserved);
     }
     dropped
 }

@@ -2,8 +2,7 @@
 //! This records such builds for a week in the push queue's directory, for `status` and `queue list`.
 //!
 //! **Shape** of `stayed/`: a file for each day, named by the days since 1970, with one build on each line, and perhaps
-//! a space and a reason. Up to 0.8.0, a line had only the hash. A later package may refer to a listed build, which is
-//! then pushed after all.
+//! a space and a reason. A later package may refer to a listed build, which is then pushed after all.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -37,8 +36,8 @@ pub fn add(queue: &Path, builds: &[&KeptBuild], now: u64) -> io::Result<()> {
     open_todays(&dir, now)?.write_all(lines.as_bytes())
 }
 
-/// The recorded builds of a queue, by their hashes. `None` if only the hash was recorded. Blocks.
-pub fn read(queue: &Path, now: u64) -> BTreeMap<StorePathHash, Option<KeptBuild>> {
+/// The recorded builds of a queue, by their hashes. Blocks.
+pub fn read(queue: &Path, now: u64) -> BTreeMap<StorePathHash, KeptBuild> {
     let mut builds = BTreeMap::new();
     let (recent, _) = split_by_age(&queue.join(DIR), now);
     for file in recent {
@@ -46,9 +45,7 @@ pub fn read(queue: &Path, now: u64) -> BTreeMap<StorePathHash, Option<KeptBuild>
             let (path, reason) = line.split_once(' ').unzip();
             if let Ok(path) = path.unwrap_or(line).parse::<StorePath>() {
                 let reason = reason.map(str::to_owned);
-                builds.insert(*path.hash(), Some(KeptBuild { path, reason }));
-            } else if let Ok(hash) = line.parse() {
-                builds.entry(hash).or_default();
+                builds.insert(*path.hash(), KeptBuild { path, reason });
             }
         }
     }
@@ -74,14 +71,5 @@ mod tests {
         add(queue, &[&first], 103 * DAY).unwrap();
         let counts = [107, 108, 111].map(|day| read(queue, day * DAY).len());
         assert_eq!(counts, [2, 1, 0]);
-    }
-
-    #[test]
-    fn a_line_of_an_older_version_counts_without_a_name() {
-        let queue = tempfile::tempdir().unwrap();
-        let build: StorePath = format!("{:032}-rc", 1).parse().unwrap();
-        let mut file = open_todays(&queue.path().join(DIR), DAY).unwrap();
-        writeln!(file, "{}", build.hash()).unwrap();
-        assert_eq!(read(queue.path(), DAY), [(*build.hash(), None)].into());
     }
 }

@@ -10,7 +10,7 @@
 //! **Shape** of `cluster/outbox`: one change on each line. A partially written last line is ignored.
 //!
 //! - `+<cache id> <hash part> <end of the log>` adds a path. The line ends with ` seen=<time>` if the push lifts a
-//!   quarantine, or with ` renewed` if it only repeats an earlier push (older releases take it for a new one).
+//!   quarantine, or with ` renewed` if it only repeats an earlier push.
 //! - `-<cache id> <hash part>` clears a path.
 //! - `*<cache id>` marks all paths of a cache as pending, and `*<cache id> <hash part>` only those after that path.
 
@@ -18,7 +18,6 @@ use attic_store::atomic_file::{AtomicFile, PRIVATE_MODE};
 use rustix::fs::{OFlags, fcntl_setfl};
 
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
 use std::fs::{File, OpenOptions};
 use std::io::{self, Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
@@ -70,8 +69,7 @@ impl OutboxEntry {
 }
 
 impl Outbox {
-    /// Loads the outbox. Entries from older releases have no log position and get `end`.
-    pub(crate) fn open(path: &Path, end: u64) -> io::Result<Self> {
+    pub(crate) fn open(path: &Path) -> io::Result<Self> {
         let mut file = open_to_append(path)?;
         let mut bytes = Vec::new();
         file.read_to_end(&mut bytes)?;
@@ -85,7 +83,7 @@ impl Outbox {
         let complete_len = text.rfind('\n').map_or(0, |end| end + 1);
         for line in text[..complete_len].lines() {
             outbox.lines += 1;
-            outbox.entries.write().apply_line(line, end);
+            outbox.entries.write().apply_line(line);
         }
         if complete_len < text.len() {
             outbox.rewrite()?;
@@ -182,9 +180,10 @@ impl Outbox {
     fn rewrite(&mut self) -> io::Result<()> {
         let mut text = String::new();
         for (cache, last) in &self.read().caches {
-            // Older releases understand only the first of these two lines.
-            let _ = writeln!(text, "*{cache}");
-            text.extend(last.map(|last| format!("*{cache} {last}\n")));
+            text += &match last {
+                Some(last) => format!("*{cache} {last}\n"),
+                None => format!("*{cache}\n"),
+            };
         }
         for (key, entry) in &self.read().paths {
             text.push_str(&entry.to_line(*key));
@@ -241,7 +240,7 @@ impl OutboxEntries {
     }
 
     /// Applies one line of the file. Returns `None` if the line is corrupt, which the caller ignores.
-    fn apply_line(&mut self, line: &str, end_now: u64) -> Option<()> {
+    fn apply_line(&mut self, line: &str) -> Option<()> {
         let (sign, rest) = line.split_at_checked(1)?;
         let mut words = rest.split(' ');
         if sign == "*" {
@@ -251,8 +250,11 @@ impl OutboxEntries {
             return Some(());
         }
         let key = (words.next()?.parse().ok()?, words.next()?.parse().ok()?);
-        let position = words.next().and_then(|end| end.parse().ok());
-        let end = position.unwrap_or(end_now);
+        if sign != "+" {
+            self.paths.remove(&key);
+            return Some(());
+        }
+        let end = words.next()?.parse().ok()?;
         let suffix = words.next();
         let seen = suffix
             .and_then(|word| word.strip_prefix(SEEN)?.parse().ok())
@@ -261,10 +263,7 @@ impl OutboxEntries {
             Some(RENEWED) => AnnounceCause::Repeated,
             _ => AnnounceCause::Pushed,
         };
-        match sign {
-            "+" => self.paths.insert(key, OutboxEntry { end, cause, seen }),
-            _ => self.paths.remove(&key),
-        };
+        self.paths.insert(key, OutboxEntry { end, cause, seen });
         Some(())
     }
 
@@ -290,9 +289,6 @@ mod tests {
 
     const CACHE: CacheId = CacheId::from_bytes([7; 16]);
 
-    /// The end of the log when the outbox is opened.
-    const END: u64 = 9;
-
     fn hash(n: u8) -> StorePathHash {
         StorePathHash::from_bytes([n; 20])
     }
@@ -300,7 +296,7 @@ mod tests {
     fn empty() -> (tempfile::TempDir, PathBuf, Outbox) {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("outbox");
-        (dir, path.clone(), Outbox::open(&path, END).unwrap())
+        (dir, path.clone(), Outbox::open(&path).unwrap())
     }
 
     #[test]
@@ -318,7 +314,7 @@ mod tests {
         outbox.clear(CACHE, &[hash(2)]).unwrap();
         outbox.file.write_all(b"-0707").unwrap();
         for _ in 0..2 {
-            let outbox = Outbox::open(&path, END).unwrap();
+            let outbox = Outbox::open(&path).unwrap();
             assert_eq!(outbox.read().paths(), [(CACHE, hash(1)), (CACHE, hash(3))]);
             assert!(
                 outbox.read().contains(CACHE, &hash(1)) && !outbox.read().contains(CACHE, &hash(2))
@@ -339,7 +335,7 @@ mod tests {
         assert_eq!(add(&[hash(1)], 4), [hash(1)]);
         assert_eq!(add(&[hash(1)], 3), [], "it is noted for later than that");
         drop(outbox);
-        let outbox = Outbox::open(&path, END).unwrap();
+        let outbox = Outbox::open(&path).unwrap();
         let log_ends = [1, 2, 3, 4].map(|n| outbox.read().added_at(CACHE, &hash(n)));
         assert_eq!(log_ends, [Some(4), Some(3), Some(3), None]);
     }
@@ -373,7 +369,7 @@ mod tests {
             [hash(2)]
         );
         for _ in 0..2 {
-            outbox = Outbox::open(&path, END).unwrap();
+            outbox = Outbox::open(&path).unwrap();
             let causes = hashes.map(|hash| outbox.read().cause(CACHE, &hash).unwrap());
             assert_eq!(
                 causes,
@@ -386,17 +382,6 @@ mod tests {
             assert_eq!(outbox.read().added_at(CACHE, &hash(1)), Some(4));
             outbox.rewrite().unwrap();
         }
-    }
-
-    #[test]
-    fn an_old_format_entry_gets_the_current_log_position() {
-        let (_dir, path, _) = empty();
-        let one = hash(1);
-        let two = hash(2);
-        std::fs::write(&path, format!("+{CACHE} {one}\n+{CACHE} {two} 4\n")).unwrap();
-        let outbox = Outbox::open(&path, END).unwrap();
-        let log_ends = [one, two].map(|hash| outbox.read().added_at(CACHE, &hash));
-        assert_eq!(log_ends, [Some(END), Some(4)]);
     }
 
     #[test]
@@ -413,11 +398,11 @@ mod tests {
             )
             .unwrap();
         outbox.clear(CACHE, &[hash(1)]).unwrap();
-        let mut outbox = Outbox::open(&path, END).unwrap();
+        let mut outbox = Outbox::open(&path).unwrap();
         assert!(outbox.read().contains(CACHE, &hash(9)));
         outbox.advance_cursor(CACHE, hash(9)).unwrap();
         for _ in 0..2 {
-            outbox = Outbox::open(&path, END).unwrap();
+            outbox = Outbox::open(&path).unwrap();
             assert!(
                 !outbox.read().contains(CACHE, &hash(9))
                     && outbox.read().contains(CACHE, &hash(10))
@@ -426,7 +411,7 @@ mod tests {
         }
         outbox.clear_cache(CACHE).unwrap();
         assert!(
-            !Outbox::open(&path, END)
+            !Outbox::open(&path)
                 .unwrap()
                 .read()
                 .contains(CACHE, &hash(10))
@@ -455,7 +440,7 @@ mod tests {
             outbox.clear(CACHE, &[other]).unwrap();
         }
         assert!(std::fs::metadata(&path).unwrap().len() < 128 << 10);
-        let reopened = Outbox::open(&path, END).unwrap();
+        let reopened = Outbox::open(&path).unwrap();
         assert_eq!(reopened.read().paths(), [(CACHE, hash(0))]);
         outbox.clear(CACHE, &[hash(0)]).unwrap();
         assert_eq!(std::fs::metadata(&path).unwrap().len(), 0);
