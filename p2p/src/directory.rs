@@ -119,7 +119,7 @@ pub struct Directory {
     promises: BTreeMap<CacheId, HolderIndex>,
     removals: SortedSet<RemovalRow>,
     tombstones: SortedSet<Tombstone>,
-    /// The NARs that each quarantine bans. Older releases lack this, so the digest leaves it out.
+    /// The NARs that each quarantine bans. The digest leaves it out, as it does on members of 0.9.0.
     quarantined_versions: BTreeMap<Tombstone, Vec<NarTag>>,
     notes: SortedSet<AddedSignaturesRow>,
     /// The names of retired signing keys, by cache and author. They come from notes.

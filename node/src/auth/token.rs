@@ -4,7 +4,7 @@
 //! node's key, or with another member's. Nodes sign with EdDSA, and can delegate only the rights that they have.
 //!
 //! A *derived* token is made from another one, its *parent*. It may only pull, and becomes invalid with its parent. Its
-//! rights are in a separate claim, so it grants nothing on older members, which would miss the parent's revocation.
+//! rights are in a separate claim, so that no verifier grants them without also checking the parent.
 
 use std::fmt::{Debug, Formatter, Result as FmtResult};
 

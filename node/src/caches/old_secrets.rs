@@ -3,7 +3,7 @@
 //! New paths are signed with these as well as the current key, so a client that trusts only an old
 //! key keeps working until it is retired. A node has only the old secrets it once signed with.
 //!
-//! They are stored one per line, newest last, in a file of their own: earlier releases expect one key in the key file.
+//! They are stored one per line, newest last, in a file of their own.
 
 use attic_store::{CacheName, SecretKey};
 

@@ -121,7 +121,7 @@ impl Directory {
         Some(grant.value().epoch)
     }
 
-    /// Signed rights name the administrators. Older programs publish none, so while none are known, anyone may be.
+    /// Signed rights name the administrators. Logs of 0.1.0 have none, so while none are known, anyone may be.
     fn may_be_admin(&self, node: NodeId) -> bool {
         match self.rights(node) {
             Some(rights) => rights.value().admin,

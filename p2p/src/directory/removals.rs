@@ -290,7 +290,7 @@ impl Directory {
         Ok((dots, now.max(self.last_push(log, cache, hash)?)))
     }
 
-    /// The tombstone to write for a path that an older program has removed without leaving one.
+    /// The tombstone to write for a path whose removal has left none, as in logs of 0.2.0 or older.
     pub fn missing_tombstone<L: LogStore>(
         &self,
         log: &L,
@@ -311,8 +311,8 @@ impl Directory {
         for row in self.path_rows(number, hash) {
             for removal in self.removals_of(row.author, row.position, &config.genesis.name) {
                 let remover = self.nodes.name(removal.by);
-                // A removal may lack its tombstone if the path has none at all, or if the remover runs an older
-                // program, which shows in its having no heartbeat. `hlc` is in milliseconds.
+                // A removal may lack its tombstone if the path has none at all, or if the remover's log is of 0.2.0
+                // or older, which shows in its having no heartbeat. `hlc` is in milliseconds.
                 if self.presence(remover).is_none() || self.tombstone(cache, hash).is_none() {
                     at = at.max(Some(UnixTime(self.hlc(remover) / 1000)));
                 }
@@ -357,8 +357,8 @@ impl Directory {
         paths
     }
 
-    /// A path's live records that only repeat a removed push, or are under quarantine. They are not served here, but
-    /// should be removed explicitly, because older programs would serve them.
+    /// A path's live records that only repeat a removed push, or are under quarantine. Only the tombstone hides
+    /// them, and a checkpoint keeps them, so they must be removed before the tombstone expires.
     pub fn stale_renewals<L: LogStore>(
         &self,
         log: &L,

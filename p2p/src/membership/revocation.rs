@@ -63,7 +63,7 @@ pub enum RevocationSubject {
 impl RevocationSubject {
     /// The subject that withdraws a ticket: it admits no more nodes, while those that have joined stay.
     ///
-    /// It poses as another ticket, whose key nobody has. Older releases thus store and forward it, and do nothing else.
+    /// It poses as another ticket, whose key nobody has, so that it voids no certificate from the real one.
     pub fn withdrawal(ticket: NodeId) -> Self {
         let key = blake3::derive_key("attic-node withdrawn ticket 1", ticket.as_bytes());
         Self::Invite(NodeId::from_bytes(key))

@@ -1,9 +1,8 @@
 //! Changes to a member's rights after it has joined, and the transfer of the cluster key between administrators.
 //!
 //! A member's certificates are in its log, and a record is valid if any certificate there allows it, so earlier work
-//! survives a loss of rights. A renewed certificate never allows less, since versions before 0.3.0 check all records
-//! against the newest one. Rights are therefore taken away with [`MemberRights`], which decide what a node may get and
-//! do from now on.
+//! survives a loss of rights. A renewed certificate never allows less. Rights are taken away with [`MemberRights`],
+//! which decide what a node may get and do from now on.
 //!
 //! The cluster key travels over a connection and never through a log, where a former administrator could decrypt it for
 //! ever.

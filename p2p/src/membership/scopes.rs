@@ -17,8 +17,8 @@ use super::bounded;
 /// A node's cache permissions. Neither right implies the other.
 ///
 /// **Shape**: two sets of at most [`Scopes::PATTERNS_MAX`] patterns, ordered. Default is no right
-/// at all. [`Scopes::is_keyless`] travels as the read pattern `-no-key`, which matches no cache name,
-/// so older versions carry it along. So does [`CachePattern::PUBLIC`], which gives them no right. Each of the
+/// at all. [`Scopes::is_keyless`] travels as the read pattern `-no-key`, which matches no cache name.
+/// So does [`CachePattern::PUBLIC`], which therefore gives no right on a member of 0.9.0. Each of the
 /// [`Scopes::with_public_names`] travels as two read patterns, `NAME` and `--NAME`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "RawScopes", into = "RawScopes")]
@@ -63,7 +63,7 @@ impl Scopes {
         })
     }
 
-    /// Names the first few caches that are public now, as older versions know only rights by name. This version ignores
+    /// Names the first few caches that are public now, as 0.9.0 knows only rights by name. This version ignores
     /// the names, so they give no right to a private cache that takes one later.
     pub fn with_public_names(mut self, names: impl IntoIterator<Item = CachePattern>) -> Self {
         if !self.read.iter().any(CachePattern::is_public) {

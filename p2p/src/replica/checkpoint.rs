@@ -38,7 +38,7 @@ impl<L: LogStore> Replica<L> {
             return;
         }
         let is_near_limit = len >= self.log_len_max / 4 * 3;
-        // A CI job's log is dropped whole later, which an administrator of 0.8.0 does only if it has no checkpoint.
+        // A CI job's log is dropped whole later, and a checkpoint would delay that until every member has been back.
         if self.directory.is_temporary(self.me) && !is_near_limit {
             return;
         }

@@ -79,7 +79,7 @@ const WINDOW_FIRST: u64 = 8;
 /// A response of this many bytes is long enough to measure the rate.
 const SIGNIFICANT_LEN: usize = 32 << 10;
 
-/// In bytes a second. An older member cuts off a response after 5 s, and at this rate even the longest is in time.
+/// In bytes a second. At this rate, even the longest response takes only about 5 s.
 const FAST_RATE: u64 = 100 << 10;
 /// The window limit for slow peers, since long segments may follow short ones. This many fit into a stream's initial
 /// flow-control window of 256 KiB, which a member fills without waiting.

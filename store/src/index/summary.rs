@@ -117,7 +117,7 @@ impl Drop for CacheSummaryTable {
     }
 }
 
-/// The file lies next to the index, because older releases would treat an extra file inside it as damage.
+/// The file lies next to the index, where every release has put it.
 fn summaries_path(index_dir: &Path) -> PathBuf {
     index_dir.with_file_name("summaries")
 }

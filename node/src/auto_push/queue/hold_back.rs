@@ -1,5 +1,5 @@
 //! An automatic push *holds back* a path, that is, leaves it in the queue, while it is or depends on a private or
-//! quarantined path. The cause is saved with the entry, and also as a sentence, which older versions parse.
+//! quarantined path. The cause is saved with the entry, and also as a sentence. Up to 0.5.0, only that was saved.
 
 use attic_store::StorePath;
 use serde::{Deserialize, Serialize};
@@ -51,7 +51,7 @@ impl HoldBackCause {
         }
     }
 
-    /// This text must not change: older versions recognise a path that is held back only by it.
+    /// This text must not change: an entry of 0.5.0 or older is recognised as held back only by it.
     fn phrase(self) -> &'static str {
         match self {
             Self::Private => "comes from a private cache",

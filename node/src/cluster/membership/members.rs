@@ -519,7 +519,7 @@ impl MembershipState {
     }
 
     /// Replaces this node's certificate if it is due for renewal at `due_at`, or allows less than the node's rights.
-    /// The new one never allows less than the old, because older releases check all past records against it.
+    /// The new one never allows less than the old: only signed rights take anything away.
     fn certify_self(&self, due_at: UnixTime) -> Result<(), ClusterFileError> {
         let (Some(old), Ok(key)) = (self.certificate(), self.admin_key()) else {
             return Ok(());

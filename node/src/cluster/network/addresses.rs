@@ -31,7 +31,7 @@ pub(crate) struct AddressBook {
 struct PeerAddresses {
     /// An address with a host name, which still leads to the peer after its IP address has changed.
     named: Option<Multiaddr>,
-    /// The others. The one at which the peer was last reached comes last, since older versions keep only that line.
+    /// The others. The one at which the peer was last reached comes last.
     numeric: Vec<Multiaddr>,
 }
 

@@ -27,7 +27,7 @@ use crate::cluster::network::request::{PeerRequest, RetryRule};
 /// The reason why a call has no response. The member may have acted on the request all the same.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
 pub(crate) enum CallError {
-    /// An older member drops a request that it does not know, which shows as a failed request.
+    /// A member drops a request that it does not know or refuses, which shows as a failed request.
     #[error(transparent)]
     Request(#[from] RequestError),
     #[error("the reply is malformed, or does not fit the request")]
@@ -122,7 +122,7 @@ fn pause_before_retry(
     took: Duration,
     failures: u32,
 ) -> Option<Duration> {
-    // A busy member drops a request at once. A late failure is an older member's time limit, which would strike again.
+    // A busy member drops a request at once. After a late failure, another attempt would take as long.
     let was_turned_away = error == RequestError::Failed && took < REQUEST_DEADLINE;
     match retry {
         RetryRule::IfDropped if was_turned_away && failures < 5 => Some(BACKOFF.pause(failures)),

@@ -107,7 +107,6 @@ async fn query_peer(
         context.sightings.lock().clear();
         return Vec::new();
     }
-    // A node of an earlier version does not reply.
     let Ok(listed) = context.call(peer.node, ListPeers).await else {
         return Vec::new();
     };

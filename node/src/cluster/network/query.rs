@@ -59,16 +59,16 @@ pub(crate) enum PeerQuery {
         cache: CacheId,
         hashes: Vec<StorePathHash>,
     },
-    /// Requests a build log or a realisation. Older releases do not reply.
+    /// Requests a build log or a realisation.
     Blob {
         cache: CacheId,
         key: String,
     },
     /// Queries the Nix store that the peer shares.
     Store(NixStoreQuery),
-    /// Requests a path record that was too long for its [`SignRequest`], by BLAKE3 hash. Older releases do not reply.
+    /// Requests a path record that was too long for its [`SignRequest`], by BLAKE3 hash.
     PathToSign([u8; 32]),
-    /// Requests the cluster's root key, for a new administrator. Older releases ignore this and all later variants.
+    /// Requests the cluster's root key, for a new administrator.
     ClusterKey,
     /// Queries whether the peer is an administrator and has the cluster key.
     IsAdmin,
@@ -396,7 +396,7 @@ mod tests {
         assert_eq!(PeerQuery::decode(&query.encode()), Some(query));
     }
 
-    /// Bytes that nodes of earlier versions send and understand.
+    /// Bytes that members of 0.9.0 send and understand.
     #[test]
     fn golden_queries_and_replies() {
         let cache = CacheId::from_bytes([1; 16]);

@@ -2,7 +2,7 @@
 //!
 //! A link is the small JSON object `debuginfo/<build id>.debug` (its `key`), which names a file in a NAR. It can be
 //! derived from its build id and its store path, so members exchange only an `Attachment` record in their logs, which
-//! lives as long as the path. Members that run an older release ignore such records.
+//! lives as long as the path.
 
 use attic_p2p::ids::CacheId;
 use attic_p2p::record::{Attachment, Record};

@@ -79,8 +79,8 @@ impl PathPlanner {
             self.announcer.pending_cause(id, hash) == Some(AnnounceCause::Pushed)
         });
         for hash in hashes {
-            // Older releases may bring a removed path's records back, or omit its tombstone. This repairs both.
-            self.announcer.complete_legacy_removal(id, hash);
+            // A push or a repeat that has raced with a removal leaves a stale record.
+            self.announcer.finish_removal(id, hash);
             self.announcer.clear_if_logged(id, hash);
             self.expected_records.remove((id, *hash));
         }

@@ -2,8 +2,7 @@
 //!
 //! Members spread the records of their paths by gossip. So a peer has paths unknown to this node only briefly after a
 //! push to it. A node with misses therefore *watches* its distant peers, and a push completes only after the watchers
-//! were sent a *notice*. A watched peer that has sent no notice recently is *quiet*, and a miss need not wait for it. A
-//! member of an older release refuses the watch, and is never quiet.
+//! were sent a *notice*. A watched peer that has sent no notice recently is *quiet*, and a miss need not wait for it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

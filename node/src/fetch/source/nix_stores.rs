@@ -341,7 +341,7 @@ impl NixStoreSource {
     }
 
     /// Whether the path is private and must stay out of `cache`. The sharer checks that too, but may know fewer private
-    /// caches, or run an older version.
+    /// caches.
     async fn is_hidden(&self, cache: CacheId, info: &Arc<PathInfo>) -> bool {
         let local = Arc::clone(&self.local);
         let info = Arc::clone(info);

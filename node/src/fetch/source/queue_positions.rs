@@ -49,7 +49,7 @@ impl QueuePositions {
     async fn query(self: Arc<Self>, holder: NodeId, last: Option<SpeedTestPosition>) {
         let position = match self.context.call(holder, JoinSpeedTestQueue).await {
             Ok(position) => Some(position),
-            // An older member drops the query, and counts as serving only this node.
+            // A busy member drops the query. Until it has replied once, it counts as serving only this node.
             Err(CallError::Request(RequestError::Failed)) => Some(last.unwrap_or_default()),
             // Queries time out when the Wi-Fi is congested, which does not mean that the others have left.
             Err(_) => last,

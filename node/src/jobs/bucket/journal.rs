@@ -362,5 +362,5 @@ const REFERENCE_LEN: usize = 64;
 const REFERENCED_PACK_LEN: usize = 24;
 /// This file has the key of the last entry, then the log positions up to that entry, then the number of entries.
 const POSITION_FILE: &str = "bucket/carried";
-/// This prefix begins the line with the number of entries. Older versions skip that line.
+/// This prefix begins the line with the number of entries.
 const ENTRY_COUNT_PREFIX: &str = "entries ";

@@ -22,7 +22,7 @@ pub(super) struct PathScanWorker {
     sweeper: StoreSweeper,
     monitor: ReplicationMonitor,
     /// Whether the first step has run. That step waits until this node's queued records are written, and completes the
-    /// removals of paths that members of older releases have left unfinished.
+    /// removals that have left stale records or no tombstone.
     has_started: bool,
 }
 

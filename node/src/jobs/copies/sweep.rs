@@ -76,7 +76,7 @@ impl StoreSweeper {
 }
 
 /// Plans the paths that differ, and brings this node's promises and announcements of stored NARs in line with the
-/// store. A `Records` sweep first completes the removals that members of older releases left unfinished.
+/// store. A `Records` sweep first completes the removals that have left stale records or no tombstone.
 fn sweep(planner: &PathPlanner, depth: SweepDepth) -> Result<(), LogChangeError> {
     if depth == SweepDepth::Records {
         planner.announcer.review_removals();

@@ -128,7 +128,7 @@ fn has_logs(cluster: &Cluster) -> bool {
     if !view.has_caught_up() || view.replica().is_catching_up() {
         return false;
     }
-    // A founder that runs an older release has an empty log at first, so a sync counts only if it shows another member.
+    // A peer whose log is still empty has told nothing, so a sync counts only if it shows another member.
     view.members().iter().any(|member| member.node != view.me)
 }
 

@@ -380,7 +380,7 @@ impl PrivateClusterFixture {
         );
         if self.admin.is_err() {
             look_up(&job, &self.pushed()).await;
-            // A job of an older version would not have asked.
+            // The job pushes without having checked the path.
             let refusal = push(&job, "main", &self.kept[0]).await.unwrap_err();
             assert!(refusal.to_string().contains("private cache"), "{refusal}");
         }

@@ -23,7 +23,7 @@ impl DirectoryView {
         self.directory().removal_reason(cache, *hash)
     }
 
-    /// Returns the tombstone to write for a path that an older release has removed without leaving one.
+    /// Returns the tombstone to write for a path whose removal has left none, as in logs of 0.2.0 or older.
     pub(crate) fn missing_tombstone(
         &self,
         cache: CacheId,
@@ -42,7 +42,7 @@ impl DirectoryView {
     }
 
     /// Returns a path's records that only sign or announce a removed push again, and those that the `quarantine`
-    /// command has barred. This release ignores them, but older ones would serve them until removed.
+    /// command has barred. Only the tombstone hides them, so they must be removed before it expires.
     pub(crate) fn stale_renewals(
         &self,
         cache: CacheId,

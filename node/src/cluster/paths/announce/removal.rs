@@ -159,20 +159,20 @@ impl PathAnnouncer {
         commit
     }
 
-    /// Runs [`Self::complete_legacy_removal`] for every path whose removal may be incomplete.
+    /// Runs [`Self::finish_removal`] for every path whose removal may be incomplete.
     pub(crate) fn review_removals(&self) {
         for cache in self.local.caches.shared() {
             let paths = self.view.directory().removals_to_review(cache.id);
             for hash in paths {
-                self.complete_legacy_removal(cache.id, &hash);
+                self.finish_removal(cache.id, &hash);
             }
         }
     }
 
-    /// Completes a removal in a cluster with older releases, which know no tombstones. If one of them removed the path,
-    /// this adds the tombstone. It also removes the stale records, which only they still serve: those that repeat a
-    /// removed push or are under quarantine. Without the right to write the cache, a node removes only its own records.
-    pub(crate) fn complete_legacy_removal(&self, id: CacheId, hash: &StorePathHash) {
+    /// Removes a path's stale records: those that repeat a removed push or are under quarantine. Only the tombstone
+    /// hides them, so the path would come back when that expires. This also adds the tombstone that a removal in a log
+    /// of 0.2.0 or older lacks. Without the right to write the cache, a node removes only its own records.
+    pub(crate) fn finish_removal(&self, id: CacheId, hash: &StorePathHash) {
         let stale = self.view.stale_renewals(id, hash);
         let tombstones = self.view.missing_tombstone(id, hash);
         if stale.is_empty() && tombstones.is_none() {
