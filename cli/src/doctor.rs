@@ -318,7 +318,6 @@ pub(crate) async fn print_short_check(
     client: &Client,
     is_reported: impl Fn(&CacheView) -> bool,
 ) {
-    // A node of an older version has no such route.
     if let Ok(about) = client.about().await {
         let settings = NixSettings::of_user();
         let caches: Vec<_> = settings

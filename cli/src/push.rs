@@ -293,7 +293,6 @@ impl PlannedPush {
             .map(|planned| &planned.path)
     }
 
-    /// Whether the cache is private. This is false if the node is too old to say.
     pub(crate) fn is_private(&self) -> bool {
         self.reply.is_private
     }

@@ -244,12 +244,7 @@ pub(crate) async fn is_cache_private(
     cache: &CacheName,
     store_dir: &StoreDir,
 ) -> Result<bool> {
-    if empty_plan(client, cache, store_dir).await?.is_private() {
-        return Ok(true);
-    }
-    // An older node does not say in its plan whether the cache is private, so the cache's settings are fetched too.
-    let view = client.cache(cache).await;
-    Ok(view.is_ok_and(|view| !view.public))
+    Ok(empty_plan(client, cache, store_dir).await?.is_private())
 }
 
 /// Plans a push of no paths, which shows whether the node would accept a push, and on what terms.

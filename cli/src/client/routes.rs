@@ -301,8 +301,7 @@ impl Client {
         Ok(matches["paths"].as_array().is_some_and(Vec::is_empty))
     }
 
-    /// Looks a path up by requesting the page that begins at it, which nodes of every version support. Older nodes find
-    /// only the paths that they store.
+    /// Looks a path up by requesting the page that begins at it.
     pub(crate) async fn path(
         &self,
         name: &CacheName,
@@ -315,17 +314,12 @@ impl Client {
         Ok(first.filter(|view| *view.info.path.hash() == hash))
     }
 
-    /// Gets the reference count and expiry of each path. Empty for an old node, which refuses the unknown route.
+    /// Gets the reference count and expiry of each path.
     pub(crate) async fn lifetimes(&self, name: &CacheName) -> Result<LifetimesByPath> {
-        match self.get(&format!("caches/{name}/lifetimes")).await {
-            Err(error) if matches!(error.status(), Some(401 | 403 | 404)) => {
-                Ok(LifetimesByPath::new())
-            }
-            reply => reply?.json(),
-        }
+        self.get(&format!("caches/{name}/lifetimes")).await?.json()
     }
 
-    /// Returns `None` if the path is not in the cache, or if the node is too old for this route.
+    /// Returns `None` if the path is not in the cache.
     pub(crate) async fn path_details(
         &self,
         name: &CacheName,

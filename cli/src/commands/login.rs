@@ -2,7 +2,6 @@
 
 use std::path::{self, Path};
 
-use attic_node_core::api::ErrorKind;
 use attic_node_core::config::pasted_secrets;
 
 use crate::args::login::LoginArgs;
@@ -62,12 +61,8 @@ pub(super) async fn run(context: &Context, args: &LoginArgs) -> Result<()> {
 /// Checks the node and the token. `about` works without a token, so only another route shows that it is accepted.
 async fn check_login(client: &Client) -> Result<(), ClientError> {
     client.about().await?;
-    if client.token_text().is_some()
-        && let Err(error) = client.caches().await
-        // An older node lists its caches only to its admin.
-        && !error.is(ErrorKind::Forbidden)
-    {
-        return Err(error);
+    if client.token_text().is_some() {
+        client.caches().await?;
     }
     Ok(())
 }

@@ -11,7 +11,7 @@ use self::printer::ListingPrinter;
 use crate::args::{LsArgs, StorePathArg};
 use crate::client::Client;
 use crate::context::Context;
-use crate::exit::{CliError, Result, fail_with};
+use crate::exit::{Result, fail_with};
 use crate::format::count;
 use crate::input::cache_paths::check_all_found;
 use crate::show::path_details::holders_text;
@@ -23,9 +23,6 @@ pub(super) async fn run(context: &Context, args: &LsArgs) -> Result<()> {
     let client = context.viewer()?;
     let store_dir = client.cache(&args.cache).await?.store_dir;
     let store_dir: StoreDir = store_dir.parse().unwrap_or_default();
-    if args.cluster {
-        require_cluster_listing(&client, args).await?;
-    }
     let mut printer = ListingPrinter::new(&context.ui, args, store_dir);
     if args.paths.is_empty() {
         return list_all(&client, args, printer).await;
@@ -84,23 +81,11 @@ async fn lifetimes_of(
     }
     let mut lifetimes = LifetimesByPath::new();
     for hash in paths.keys() {
-        // Errors are ignored, since an older node may refuse this request to this caller.
-        if let Ok(Some(details)) = client.path_details(&args.cache, hash).await {
+        if let Some(details) = client.path_details(&args.cache, hash).await? {
             lifetimes.insert(*hash, details.lifetime.summary());
         }
     }
     Ok(lifetimes)
-}
-
-/// Fails if the node is too old for `--cluster`: it would list only its own paths, without saying so.
-async fn require_cluster_listing(client: &Client, args: &LsArgs) -> Result<()> {
-    let query = "?elsewhere=count&limit=1";
-    let page = client.paths(&args.cache, query).await?;
-    if page.elsewhere.is_none() {
-        let message = "the node is too old for --cluster: upgrade and restart it";
-        return Err(CliError::Incomplete(message.to_owned()));
-    }
-    Ok(())
 }
 
 fn is_here(view: &PathView) -> bool {

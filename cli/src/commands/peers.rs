@@ -212,7 +212,7 @@ fn columns(screen: TerminalSize, peers: &[&PeerView]) -> Vec<Column> {
 fn route_cell(peer: &PeerView) -> String {
     match peer.route {
         Some(PeerRoute::Direct | PeerRoute::Relayed) => or_dash(peer.route_text()),
-        None if peer.is_dialed_on_demand() => "when needed".to_owned(),
+        None if peer.not_dialed => "when needed".to_owned(),
         Some(PeerRoute::OutOfReach) | None => "-".to_owned(),
     }
 }
@@ -263,7 +263,7 @@ fn note_cell(peer: &PeerView) -> String {
         notes.push(format!("writes {}", writes(peer)));
     }
     notes.extend(problem_notes(peer));
-    if peer.is_dialed_on_demand() {
+    if peer.not_dialed {
         notes.push("dialed only when needed".to_owned());
     } else if peer.route != Some(PeerRoute::Direct) {
         notes.extend(peer.route_text());
@@ -286,7 +286,7 @@ fn problem_notes(peer: &PeerView) -> Vec<String> {
         PeerState::Connected if peer.log_too_long => {
             Some("publishes more than is kept of one node (mesh.log-max)".to_owned())
         }
-        PeerState::Away { reason } if !peer.is_dialed_on_demand() => reason.clone(),
+        PeerState::Away { reason } if !peer.not_dialed => reason.clone(),
         PeerState::Banned {
             banned_until,
             reason,

@@ -130,7 +130,7 @@ fn list_doubtful(ui: &Ui, cache: &CacheName, pushes: &MemberPushes) {
 async fn hint_at_member(context: &Context, cache: &CacheName, name: &str) -> Result<()> {
     let ui = &context.ui;
     let client = context.client()?;
-    // An older node does not know the route, and a local cache has no members.
+    // A local cache has no members, and not every token may see their names.
     let known = client.known_nodes(cache).await.unwrap_or_default();
     if known.iter().any(|node| node.name.as_deref() == Some(name)) {
         let name = quote(name);
@@ -226,7 +226,7 @@ impl PathRemoval<'_> {
         let pinned = reply.pinned.iter().map(|pinned| pinned.path.hash());
         let kept = pinned.filter(|hash| named.contains(*hash)).count() as u64;
         let is_absent = |hash: &StorePathHash| reply.absent.contains(hash);
-        if reply.absent_quarantined {
+        if self.quarantine {
             for path in self.paths.iter().filter(|path| is_absent(&path.hash)) {
                 ui.note(format_args!(
                     "{} is not in the cache, and{} quarantined all the same: automatic pushes hold it back",

@@ -46,9 +46,10 @@ async fn create(context: &Context, args: &TokenCreateArgs) -> Result<()> {
     };
     let created = context.client()?.create_token(&request).await?;
     let created = after_caveats(&context.ui, created);
-    // A node drops the rights that it does not know, and `pin` is the only right that older nodes do not.
+    // A node drops the rights that it does not know.
     if created.view.caches != request.caches {
-        let message = "the node is too old for --pin: upgrade it, then create the token again";
+        let message =
+            "the node does not know all of these rights: upgrade it, then create the token again";
         return Err(CliError::Incomplete(message.to_owned()));
     }
     context.ui.report(args.json.json, &created, print_created)

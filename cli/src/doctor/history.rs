@@ -85,7 +85,7 @@ pub(super) fn quarantined_problem(path: &StorePath) -> Problem {
     )
 }
 
-/// Lists the cached paths with the same name, which a user may mistake for this one. An older node lists none.
+/// Lists the cached paths with the same name, which a user may mistake for this one.
 pub(super) async fn same_name_notices(
     viewer: &Client,
     caches: &[&CacheView],

@@ -80,18 +80,7 @@ pub(crate) async fn store(
     }
     let token = match client.token_text().filter(|token| may_only_pull(token)) {
         Some(token) => token.to_owned(),
-        None => match client.pull_only_token().await {
-            Err(error) if error.is_token_insufficient() => {
-                let hint = format!(
-                    "ask the node's operator to upgrade it, or for a token from `sudo attic-node token create --sub NAME --validity 1y --pull {cache}`; pass that with --token-file"
-                );
-                return refuse(
-                    "yours allows more than to pull, and the node is too old to narrow it",
-                    &hint,
-                );
-            }
-            derived => derived?.token,
-        },
+        None => client.pull_only_token().await?.token,
     };
     if let Some(old) = tokens.machine_token(host) {
         warn_of_replaced(changes.ui, &used, host, old, &token);

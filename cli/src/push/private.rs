@@ -4,10 +4,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
 use std::path::Path;
 
-use attic_node_core::api::{PrivatePathsQuery, PrivatePathsReply, PrivatePathsReport};
+use attic_node_core::api::{PrivatePathsQuery, PrivatePathsReply};
 use attic_node_core::auto_push::policy::attributes::PathPrivacy;
 use attic_node_core::config::nix_conf::{private_keys, trusted_keys};
-use attic_store::{CacheName, PathInfo, StoreDir, StorePathHash, TrustedKeys};
+use attic_store::{CacheName, PathInfo, StorePathHash};
 
 use crate::client::{Client, ClientError};
 
@@ -29,27 +29,23 @@ pub(crate) async fn find(
             private_keys: private_keys.clone(),
         };
         let report = match client.private_paths(&query).await? {
-            // An older node sends one list, of the paths that are or may be private.
-            PrivatePathsReply::Paths(private) => PrivatePathsReport {
-                private,
-                ..PrivatePathsReport::default()
-            },
-            PrivatePathsReply::Report(report) => report,
-        };
-        // An older node ignores the keys. It cannot say either which of their paths are public, so all count as private.
-        let mut unchecked = TrustedKeys::default();
-        if !report.has_checked_keys {
-            unchecked = query.private_keys.into_iter().collect();
-        }
-        let has_unchecked_signature = |info: &PathInfo| {
-            let fingerprint = info.fingerprint(&StoreDir::default());
-            unchecked.verify(&fingerprint, &info.signatures).is_some()
+            PrivatePathsReply::Report(report)
+                if report.has_checked_keys || private_keys.is_empty() =>
+            {
+                report
+            }
+            // A node before 0.9.0 ignores the keys, so its reply would let private paths be published.
+            PrivatePathsReply::Report(_) | PrivatePathsReply::Paths(_) => {
+                let cause = "the node is too old to recognise private paths";
+                let request = "POST push/private".to_owned();
+                return Err(ClientError::BadResponse(request, Some(cause.into())));
+            }
         };
         let [private, unknown, stored] =
             [report.private, report.unknown, report.held].map(BTreeSet::from_iter);
         for info in &query.paths {
             let hash = *info.path.hash();
-            if private.contains(&hash) || has_unchecked_signature(info) {
+            if private.contains(&hash) {
                 let is_stored = stored.contains(&hash);
                 found.insert(hash, PathPrivacy::Private { is_stored });
             } else if unknown.contains(&hash) {

@@ -25,8 +25,6 @@ pub(super) struct UploadSession {
     pub(super) challenge: [u8; 32],
     /// Whether the node requires a proof for every chunk that it is queried about.
     pub(super) prove_chunks: bool,
-    /// Whether the node accepts build times. Older nodes refuse a commit that has any.
-    pub(super) takes_build_times: bool,
     /// The number of sessions that this push has had before this one.
     pub(super) generation: u64,
     pub(super) sent_chunks: Arc<SentChunks>,
@@ -43,7 +41,6 @@ impl UploadSession {
             id: grant.id.clone(),
             challenge: challenge.try_into().map_err(|_| bad())?,
             prove_chunks: grant.prove_chunks,
-            takes_build_times: grant.takes_build_times,
             generation,
             sent_chunks: Arc::default(),
             lost: AtomicBool::new(false),
@@ -182,10 +179,10 @@ pub(super) async fn request_session(
         ..PlanRequest::new(plan.cache.clone(), Vec::new())
     };
     let first = part(parts.next().unwrap_or_default(), None);
-    let mut reply = send_plan(client, first).await?;
+    let mut reply = client.plan_push(&first).await?;
     for paths in parts {
         let next = part(paths, reply.session.as_ref());
-        let more = send_plan(client, next).await?;
+        let more = client.plan_push(&next).await?;
         reply.session = more.session.or(reply.session);
         reply.missing.extend(more.missing);
         reply.removed.extend(more.removed);
@@ -210,18 +207,6 @@ pub(super) async fn request_session(
         reply.check_private = !private_keys::read().is_empty();
     }
     Ok(reply)
-}
-
-/// Sends one plan request. An older node refuses `references`, which marks the paths that the client did not build. The
-/// request is then repeated without these marks.
-async fn send_plan(client: &Client, mut plan: PlanRequest) -> Result<PushPlanReply, ClientError> {
-    match client.plan_push(&plan).await {
-        Err(error) if error.status() == Some(400) && !plan.references.is_empty() => {
-            plan.references.clear();
-            client.plan_push(&plan).await
-        }
-        reply => reply,
-    }
 }
 
 /// The chunks of one session that have been sent, are being sent, or may have been.

@@ -464,13 +464,8 @@ impl BatchUploader {
                 self.client.list(id, path, listed, self.body_max).await?;
             }
             ids.extend_from_slice(inline);
-            let build_seconds = if session.takes_build_times {
-                self.build_seconds.get(&info.path).copied()
-            } else {
-                None
-            };
             paths.push(CommitPath {
-                build_seconds,
+                build_seconds: self.build_seconds.get(&info.path).copied(),
                 info,
                 listed: listed.len() as u32,
                 chunks: inline.len() as u32,

@@ -27,7 +27,7 @@ impl BuildInputReporter {
         }
     }
 
-    /// Reports the builds' inputs. Errors, as with an older node, are ignored: the next build reports its inputs again.
+    /// Reports the builds' inputs. Errors are ignored: the next build reports its inputs again.
     ///
     /// The inputs are reported with their closures, since the cache may have a tool but not the wrapper that a build
     /// names. `inputs` has those that were looked up in the store already.

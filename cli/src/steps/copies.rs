@@ -84,16 +84,7 @@ async fn query_copies(
             cache: cache.clone(),
             paths: part.map(<[StorePathHash]>::to_vec),
         };
-        let more = match client.copies(&query).await {
-            // An older node mistakes the name of the route for that of a push session.
-            Err(error) if error.status() == Some(405) => {
-                return Err(CliError::Incomplete(
-                    "the node is too old for --wait=copied: upgrade it".to_owned(),
-                ));
-            }
-            more => more?,
-        };
-        left.merge(more);
+        left.merge(client.copies(&query).await?);
     }
     Ok(left)
 }

@@ -99,11 +99,7 @@ async fn join_or_redeem(client: &Client, request: &JoinRequest) -> Result<JoinOu
                     Err(CliError::OtherCluster(cluster.name))
                 }
                 Ok(_) if !is_out => {
-                    let redeemed = match client.redeem(request).await {
-                        // A node of an older version has no such route.
-                        Err(error) if error.status() == Some(404) => TicketRedeemReply::default(),
-                        redeemed => redeemed?,
-                    };
+                    let redeemed = client.redeem(request).await?;
                     let cluster = Box::new(client.cluster().await?);
                     Ok(JoinOutcome::AlreadyMember(cluster, redeemed))
                 }
@@ -203,9 +199,7 @@ pub(crate) async fn watch_peers(ui: &Ui, client: &Client) -> Result<()> {
     let mut connected = BTreeSet::new();
     loop {
         let mut peers = client.peers().await?;
-        peers.retain(|peer| {
-            !matches!(peer.state, PeerState::Left { .. }) && !peer.is_dialed_on_demand()
-        });
+        peers.retain(|peer| !matches!(peer.state, PeerState::Left { .. }) && !peer.not_dialed);
         for peer in peers.iter().filter(|peer| is_connected(peer)) {
             if connected.insert(peer.node) {
                 newest = Instant::now();

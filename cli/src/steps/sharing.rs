@@ -20,10 +20,8 @@ use crate::ui::Ui;
 
 /// Applies `--share-store` and `--share-builds`, and asks the operator if the choice has not been made yet.
 pub(crate) async fn ask_and_set(context: &Context, mut args: ShareConsentArgs) -> Result<()> {
-    // An older node cannot report the state of sharing, and then nothing is asked.
-    if context.ui.is_interactive()
-        && let Ok(SharingStatus { offer, .. }) = context.client()?.sharing().await
-    {
+    if context.ui.is_interactive() {
+        let offer = context.client()?.sharing().await?.offer;
         let ui = context.ui.clone();
         args = spawn_blocking(move || ask(&ui, args, &offer)).await?;
     }

@@ -559,7 +559,7 @@ pub struct PeerView {
     /// Whether its operator has run `share pause`, to reduce the load on that machine.
     #[serde(default, skip_serializing_if = "is_default")]
     pub paused: bool,
-    /// Whether its state is [`PeerState::not_dialed`].
+    /// Whether the peer is disconnected only because it is not needed: its state is [`PeerState::not_dialed`].
     #[serde(default, skip_serializing_if = "is_default")]
     pub not_dialed: bool,
     #[serde(flatten)]
@@ -572,11 +572,6 @@ pub struct PeerView {
 }
 
 impl PeerView {
-    /// Whether the peer is disconnected only because it is not needed. An older node says so only in the reason.
-    pub fn is_dialed_on_demand(&self) -> bool {
-        self.not_dialed || self.state == PeerState::not_dialed()
-    }
-
     pub fn route_text(&self) -> Option<String> {
         let via = self.via_name.as_deref().unwrap_or("a member");
         Some(match self.route? {

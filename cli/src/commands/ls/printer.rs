@@ -15,7 +15,7 @@ use crate::ui::{Ui, unix_now};
 
 pub(super) struct ListingPrinter<'a> {
     pub(super) ui: &'a Ui,
-    /// The reference count, last use and expiry of each path. Newer paths have no entry, and an old node reports none.
+    /// The reference count, last use and expiry of each path. Newer paths have no entry.
     pub(super) lifetimes: LifetimesByPath,
     format: ListingFormat,
     store_dir: StoreDir,

@@ -16,9 +16,6 @@ use crate::ui::{Ui, certificate_status, unix_now};
 
 pub(super) fn print(ui: &Ui, snapshot: &StatusSnapshot) -> Result<()> {
     let status = &snapshot.status;
-    if snapshot.is_of_old_node() {
-        return print_node(ui, status);
-    }
     print_health(ui, &status.problems, Some(status.cluster.is_some()))?;
     print_node(ui, status)?;
     if let Some(builds) = &status.own_builds {

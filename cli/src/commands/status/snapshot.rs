@@ -65,11 +65,6 @@ impl StatusSnapshot {
         })
     }
 
-    /// Whether the node is of a version that reports neither problems nor collections.
-    pub(super) fn is_of_old_node(&self) -> bool {
-        self.status.next_collection_at == 0
-    }
-
     pub(super) fn has_paths_to_collect(&self) -> bool {
         let next = self.next_collection.as_ref();
         next.is_some_and(|next| removed_paths(next) > 0)

@@ -34,13 +34,9 @@ pub(super) fn summarize<'a>(ui: &Ui, snapshot: &'a StatusSnapshot) -> StatusScre
     }
     fields.push(("Disk", disk_line(&status.store)));
     fields.extend(source_fields(status, now));
-    if snapshot.is_of_old_node() {
-        summary.headline = "This node is too old to report its health".to_owned();
-    } else {
-        fields.extend(sharing_fields(ui, snapshot));
-        if snapshot.has_paths_to_collect() {
-            fields.push(("Next collection", snapshot.collection_line()));
-        }
+    fields.extend(sharing_fields(ui, snapshot));
+    if snapshot.has_paths_to_collect() {
+        fields.push(("Next collection", snapshot.collection_line()));
     }
     fields.push(node_field(status, now));
     summary

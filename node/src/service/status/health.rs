@@ -320,7 +320,7 @@ fn check_handover(cluster: &ClusterStatus) -> Option<Problem> {
 fn check_absent_members(peers: &[PeerView]) -> Option<Problem> {
     let peers: Vec<&PeerView> = peers
         .iter()
-        .filter(|peer| !peer.is_dialed_on_demand() && !peer.needs_upgrade)
+        .filter(|peer| !peer.not_dialed && !peer.needs_upgrade)
         .collect();
     let absent = peers
         .iter()
