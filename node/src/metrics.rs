@@ -299,16 +299,10 @@ impl Metrics {
 
     /// All metrics in Prometheus' text format. Unlike OpenMetrics, it declares counters with `_total`, and has no EOF.
     pub(crate) fn text(&self) -> String {
-        redeclare_counters(&self.encoded(), "", "counter").replace("# EOF\n", "")
+        redeclare_counters(&self.open_metrics()).replace("# EOF\n", "")
     }
 
-    /// All metrics as OpenMetrics. In that format, a counter `x_total` also claims the name `x`. For compatibility,
-    /// each `mesh_` counter has a gauge `x` too. To avoid that clash, those counters get the type `unknown`.
     pub(crate) fn open_metrics(&self) -> String {
-        redeclare_counters(&self.encoded(), "attic_node_mesh_", "unknown")
-    }
-
-    fn encoded(&self) -> String {
         self.rss.set(rss_bytes().unwrap_or(0));
         let mut text = String::new();
         encode(&mut text, &self.registry).expect("a String takes everything");
@@ -316,22 +310,19 @@ impl Metrics {
     }
 }
 
-/// Rewrites the HELP and TYPE lines of each counter that begins with `prefix`: `x` becomes `x_total`, of type `kind`.
-fn redeclare_counters(open_metrics: &str, prefix: &str, kind: &str) -> String {
+/// Rewrites the HELP and TYPE lines of each counter: `x` becomes `x_total`.
+fn redeclare_counters(open_metrics: &str) -> String {
     let mut text = String::with_capacity(open_metrics.len() + (1 << 12));
     let mut lines = open_metrics.lines().peekable();
     while let Some(line) = lines.next() {
         let described = line.strip_prefix("# HELP ").and_then(|rest| {
-            if !rest.starts_with(prefix) {
-                return None;
-            }
             let (name, help) = rest.split_once(' ')?;
             let counter = format!("# TYPE {name} counter");
             (lines.next_if_eq(&counter.as_str())).map(|_| (name, help))
         });
         match described {
             Some((name, help)) => {
-                text += &format!("# HELP {name}_total {help}\n# TYPE {name}_total {kind}\n");
+                text += &format!("# HELP {name}_total {help}\n# TYPE {name}_total counter\n");
             }
             None => text.extend([line, "\n"]),
         }
@@ -368,7 +359,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     use super::*;
-    use crate::metrics::cluster::{CLUSTER_METRICS, MetricKind};
+    use crate::metrics::cluster::ClusterValues;
 
     #[test]
     fn every_series_exists_at_zero() {
@@ -388,21 +379,18 @@ mod tests {
     }
 
     #[test]
-    fn cluster_counters_keep_their_legacy_gauges() {
+    fn a_cluster_metric_is_either_a_gauge_or_a_counter() {
         let metrics = Metrics::new();
-        metrics
-            .cluster
-            .set(std::array::from_fn(|index| index as u64));
-        let text = metrics.text();
-        let has = |line: &str| text.lines().any(|there| there == line);
-        for (value, (kind, name, _)) in CLUSTER_METRICS.iter().enumerate() {
-            let name = format!("attic_node_mesh_{name}");
-            assert!(has(&format!("# TYPE {name} gauge")), "{name}\n{text}");
-            assert!(has(&format!("{name} {value}")), "{name}\n{text}");
-            let is_counter = has(&format!("# TYPE {name}_total counter"));
-            assert_eq!(is_counter, *kind == MetricKind::Total, "{name}");
-            assert_eq!(has(&format!("{name}_total {value}")), is_counter, "{name}");
-        }
+        metrics.cluster.set(&ClusterValues {
+            peers: 2,
+            holes_punched: 3,
+            ..ClusterValues::default()
+        });
+        let text = metrics.open_metrics();
+        assert!(text.contains("\nattic_node_mesh_peers 2\n"), "{text}");
+        assert!(text.contains("_holes_punched_total 3\n"), "{text}");
+        assert!(text.contains("_holes_punched counter\n"), "{text}");
+        assert!(!text.contains("_holes_punched gauge\n"), "{text}");
     }
 
     /// Prometheus rejects the whole scrape if one name has two types.

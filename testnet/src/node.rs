@@ -391,10 +391,13 @@ impl TestNode {
         self.get("/metrics").metric(name)
     }
 
-    /// The value of `attic_node_mesh_<name>`, which must exist.
+    /// The value of the gauge or counter `attic_node_mesh_<name>`, which must exist.
     #[track_caller]
     pub fn cluster_metric(&self, name: &str) -> f64 {
-        self.metric(&format!("attic_node_mesh_{name}")).expect(name)
+        let scrape = self.get("/metrics");
+        let gauge = scrape.metric(&format!("attic_node_mesh_{name}"));
+        let counter = scrape.metric(&format!("attic_node_mesh_{name}_total"));
+        gauge.or(counter).expect(name)
     }
 
     /// Peak resident memory in bytes.

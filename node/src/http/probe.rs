@@ -109,7 +109,7 @@ async fn metrics(server: AppState, headers: HeaderMap) -> impl IntoResponse {
     let with_problems = count_members_with_problems(services).await;
     metrics.members_with_problems.set(with_problems);
     let values = cluster.map_or(ClusterValues::default(), |cluster| cluster.metrics(members));
-    metrics.cluster.set(values.in_order());
+    metrics.cluster.set(&values);
     let upstreams = &services.resolver.upstreams;
     upstreams.update_metrics(&server.local.caches);
     let accepted = headers.get(ACCEPT).and_then(|value| value.to_str().ok());

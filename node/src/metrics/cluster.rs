@@ -8,43 +8,16 @@ use prometheus_client::registry::Registry;
 
 use crate::metrics::table::{ScrapedGauge, register};
 
-/// Each metric's gauge, and its counter, which only a `Total` exports. They are set on scrape, and 0 outside a cluster.
-pub(crate) struct ClusterMetrics([(ScrapedGauge, Counter); CLUSTER_METRICS.len()]);
-
-impl ClusterMetrics {
-    pub(super) fn new(registry: &mut Registry) -> Self {
-        Self(CLUSTER_METRICS.map(|(kind, name, help)| {
-            let name = format!("mesh_{name}");
-            // Earlier versions exported only gauges, so counters keep theirs for compatibility.
-            let gauge = register(registry, &name, help);
-            let counter = (kind == MetricKind::Total).then(|| register(registry, &name, help));
-            (gauge, counter.unwrap_or_default())
-        }))
-    }
-
-    /// Sets all values, in the order of [`CLUSTER_METRICS`].
-    pub(crate) fn set(&self, values: [u64; CLUSTER_METRICS.len()]) {
-        for ((gauge, counter), value) in self.0.iter().zip(values) {
-            gauge.set(value);
-            // The value is stored, not added: it is a total already, and restarts at 0 when the node joins again.
-            counter.inner().store(value, Ordering::Relaxed);
-        }
-    }
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum MetricKind {
-    /// A gauge.
-    Current,
-    /// A counter since the node entered its cluster or started.
-    Total,
-}
+type Current = ScrapedGauge;
+/// Counts since the node entered its cluster or started.
+type Total = Counter;
 
 macro_rules! cluster_metrics {
-    ($($name:ident: $kind:ident, $help:literal;)*) => {
-        /// Kind, name and help text of each metric.
-        pub(crate) const CLUSTER_METRICS: [(MetricKind, &str, &str); [$($help),*].len()] =
-            [$((MetricKind::$kind, stringify!($name), $help)),*];
+    ($($name:ident: $kind:ty, $help:literal;)*) => {
+        /// These are set on scrape, and are 0 outside a cluster.
+        pub(crate) struct ClusterMetrics {
+            $($name: $kind,)*
+        }
 
         /// The value of each metric, under its name.
         #[derive(Default)]
@@ -52,9 +25,16 @@ macro_rules! cluster_metrics {
             $(pub(crate) $name: u64,)*
         }
 
-        impl ClusterValues {
-            pub(crate) fn in_order(&self) -> [u64; CLUSTER_METRICS.len()] {
-                [$(self.$name),*]
+        impl ClusterMetrics {
+            pub(super) fn new(registry: &mut Registry) -> Self {
+                Self {
+                    $($name: register(registry, concat!("mesh_", stringify!($name)), $help),)*
+                }
+            }
+
+            /// A counter's value is stored, not added: it is a total already, and restarts when the node joins again.
+            pub(crate) fn set(&self, values: &ClusterValues) {
+                $(self.$name.inner().store(values.$name, Ordering::Relaxed);)*
             }
         }
     };

@@ -111,10 +111,8 @@ fn the_page_of_metrics_has_those_of_a_node() {
             rows.insert(name, format!("| `{name}` | {kind} | {} |\n", helps[name]));
         }
     }
-    rows.retain(|name, _| !helps.contains_key(format!("{name}_total").as_str()));
     let text = format!(
         "A node serves these at `/metrics`. [Monitoring](../operations/monitoring.md) shows how to scrape them.\n\n\
-         The counters that begin with `attic_node_mesh_` are also served as gauges without `_total`. Those are deprecated.\n\n\
          | name | type | meaning |\n|---|---|---|\n{}",
         rows.into_values().collect::<String>()
     );

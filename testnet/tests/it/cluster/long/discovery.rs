@@ -214,7 +214,7 @@ fn a_stranger_is_refused_and_given_nothing() {
     ));
     cluster[stranger].start_again();
     soon("the stranger to be refused", || {
-        let refused = cluster[0].metric("attic_node_mesh_inbound_failed");
+        let refused = cluster[0].metric("attic_node_mesh_inbound_failed_total");
         refused.filter(|refused| *refused > 0.0)
     });
     assert_all_keep_returning(&cluster, &[stranger], &pushed, 404);
@@ -263,7 +263,7 @@ fn dials_to_a_dead_node_back_off() {
     cluster[1].kill();
     let alone = || cluster.connected(0).is_empty();
     eventually("node 0 to notice", NOTICED_MAX, || alone().then_some(()));
-    let failed = || cluster[0].metric("attic_node_mesh_dials_failed");
+    let failed = || cluster[0].metric("attic_node_mesh_dials_failed_total");
     let before = failed().expect("a number");
     let start = Instant::now();
     eventually("eight attempts to fail", NOTICED_MAX, || {
