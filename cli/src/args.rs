@@ -297,7 +297,6 @@ pub(crate) enum PushWaitCondition {
     /// The paths are safely copied, or on another member while the server is off or full
     Copied,
     /// The paths are in the cluster's bucket and survive the loss of every node
-    #[value(alias = "s3")]
     Durable,
 }
 

@@ -161,17 +161,7 @@ pub struct ConfigSources {
     pub flags: Vec<(&'static str, String)>,
 }
 
-/// The former name of [`ConfigSources`].
-#[deprecated = "renamed to `ConfigSources`"]
-pub type Sources = ConfigSources;
-
 impl ConfigSources {
-    /// The former name of [`ConfigSources::from_flags`].
-    #[deprecated = "renamed to `from_flags`"]
-    pub fn only(flags: Vec<(&'static str, String)>) -> Self {
-        Self::from_flags(flags)
-    }
-
     /// Uses only the defaults and `flags`, without an environment. For tests and tools.
     pub fn from_flags(flags: Vec<(&'static str, String)>) -> Self {
         Self {
