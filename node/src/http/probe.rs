@@ -113,27 +113,11 @@ async fn metrics(server: AppState, headers: HeaderMap) -> impl IntoResponse {
     let upstreams = &services.resolver.upstreams;
     upstreams.update_metrics(&server.local.caches);
     let accepted = headers.get(ACCEPT).and_then(|value| value.to_str().ok());
-    if accepted.is_some_and(prefers_open_metrics) {
+    if accepted.is_some_and(|types| types.contains("application/openmetrics-text")) {
         ([(CONTENT_TYPE, OPEN_METRICS)], metrics.open_metrics())
     } else {
         ([(CONTENT_TYPE, CONTENT_TYPE_TEXT)], metrics.text())
     }
-}
-
-fn prefers_open_metrics(accepted: &str) -> bool {
-    let weight = |range: &str| {
-        let mut parts = range.split(';');
-        let given = parts.find_map(|part| part.trim().strip_prefix("q=")?.parse().ok());
-        given.unwrap_or(1.0)
-    };
-    let quality = |kind: &str| {
-        let ranges = accepted
-            .split(',')
-            .filter(|range| range.trim().starts_with(kind));
-        ranges.map(weight).fold(0.0, f32::max)
-    };
-    let open = quality("application/openmetrics-text");
-    open > 0.0 && open >= quality("text/plain")
 }
 
 const READY_BUT_FULL: &str = "\

@@ -171,7 +171,8 @@ fn metrics_come_in_the_requested_format() {
     for (accept, kind) in [
         ("*/*", "text/plain"),
         (open, open),
-        (&format!("{open};q=0.5,text/plain"), "text/plain"),
+        ("text/plain;version=0.0.4", "text/plain"),
+        (&format!("{open};q=0.5,text/plain;q=0.3"), open),
     ] {
         let response = node.send(Request::get("/metrics").header("Accept", accept));
         assert!(response.header("content-type").unwrap().starts_with(kind));
