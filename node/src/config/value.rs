@@ -9,6 +9,7 @@ use attic_p2p::membership::scopes::CachePattern;
 use attic_p2p::network::is_node_address;
 use attic_p2p::record::CopyPolicy;
 use attic_store::{CacheName, PublicKey};
+use bytesize::ByteSize;
 use hyper::Uri;
 use url::{Host, Url};
 
@@ -19,60 +20,24 @@ fn require<T>(value: T, is_valid: bool, expected: &str) -> ParseResult<T> {
     is_valid.then_some(value).ok_or_else(|| expected.to_owned())
 }
 
-/// Reads a duration: a whole number and one of `ms s m h d w month y` or the name of a unit, with or without a
-/// space between. A month is 30.44 days, a year 365.25.
+/// Reads a duration, such as `90s`, `3 months` or `1h 30m`. A month is 30.44 days, a year 365.25.
 pub fn duration(text: &str) -> ParseResult<Duration> {
-    let scaled = parse_with_unit(text, |unit| match unit {
-        "ms" => Some(1),
-        "s" | "sec" | "second" | "seconds" => Some(1000),
-        "m" | "min" | "minute" | "minutes" => Some(60_000),
-        "h" | "hour" | "hours" => Some(3_600_000),
-        "d" | "day" | "days" => Some(DAY_MILLIS),
-        "w" | "week" | "weeks" => Some(7 * DAY_MILLIS),
-        "month" | "months" => Some(DAY_MILLIS * 3044 / 100),
-        "y" | "year" | "years" => Some(DAY_MILLIS * 36525 / 100),
-        _ => None,
-    });
-    let millis = scaled.ok_or("a duration such as \"90s\", \"15m\", \"24h\", \"7d\" or \"2y\"")?;
-    Ok(Duration::from_millis(millis))
-}
-
-/// Reads a size in bytes: a number and one of `B KiB MiB GiB TiB kB KB MB GB TB`, or none. A decimal
-/// fraction of a unit is rounded down to whole bytes.
-pub fn size(text: &str) -> ParseResult<u64> {
-    let scaled = parse_size(text.trim());
-    scaled.ok_or_else(|| "a size such as \"500 MB\", \"1.5 GiB\" or \"1 TiB\"".to_owned())
-}
-
-fn parse_size(text: &str) -> Option<u64> {
-    let Some((integer, rest)) = text.split_once('.') else {
-        return parse_with_unit(text, size_unit);
-    };
-    let (fraction, unit) = split_digits(rest);
-    // Fractions need a unit larger than a byte.
-    let factor = size_unit(unit.trim_start()).filter(|factor| *factor > 1)?;
-    let is_number = integer.bytes().all(|byte| byte.is_ascii_digit());
-    if !is_number || !(1..=FRACTION_DIGITS_MAX).contains(&fraction.len()) {
-        return None;
+    match humantime::parse_duration(text) {
+        // A longer one would overflow when it is added to a time.
+        Ok(duration) if duration <= Duration::from_millis(u64::MAX) => Ok(duration),
+        _ => Err("a duration such as \"90s\", \"15m\", \"24h\", \"7d\" or \"2y\"".to_owned()),
     }
-    let integer = integer.parse::<u64>().ok()?.checked_mul(factor)?;
-    let scale = 10_u128.pow(u32::try_from(fraction.len()).ok()?);
-    let part = fraction.parse::<u128>().ok()? * u128::from(factor) / scale;
-    integer.checked_add(u64::try_from(part).ok()?)
 }
 
-fn size_unit(unit: &str) -> Option<u64> {
-    match unit {
-        "" | "B" => Some(1),
-        "KiB" => Some(1 << 10),
-        "MiB" => Some(1 << 20),
-        "GiB" => Some(1 << 30),
-        "TiB" => Some(1 << 40),
-        "kB" | "KB" => Some(1000),
-        "MB" => Some(1_000_000),
-        "GB" => Some(1_000_000_000),
-        "TB" => Some(1_000_000_000_000),
-        _ => None,
+/// Reads a size: a whole number of bytes, or a number and a unit such as `MB` or `GiB`. It is rounded down to bytes.
+pub fn size(text: &str) -> ParseResult<u64> {
+    let text = text.trim();
+    // `bytesize` would also guess at `50G`, which Nix reads as GiB, at `100 Mb`, which are bits, and at `1.000`.
+    let is_unambiguous = text.ends_with('B') || text.parse::<u64>().is_ok();
+    match text.parse::<ByteSize>() {
+        // It saturates on overflow.
+        Ok(ByteSize(bytes)) if is_unambiguous && bytes < u64::MAX => Ok(bytes),
+        _ => Err("a size such as \"500 MB\", \"1.5 GiB\" or \"1 TiB\"".to_owned()),
     }
 }
 
@@ -144,8 +109,9 @@ pub(crate) fn count(text: &str, min: usize, max: usize) -> ParseResult<usize> {
 }
 
 pub(crate) fn percent(text: &str) -> ParseResult<f64> {
-    match parse_with_unit(text, |unit| (unit == "%").then_some(1)) {
-        Some(number @ 0..=100) => Ok(number as f64 / 100.0),
+    let number = text.trim().strip_suffix('%');
+    match number.map(|number| number.trim_end().parse::<u8>()) {
+        Some(Ok(number @ 0..=100)) => Ok(f64::from(number) / 100.0),
         _ => Err("a share from 0% to 100%".to_owned()),
     }
 }
@@ -462,19 +428,6 @@ pub(crate) fn public_key(text: &str) -> ParseResult<PublicKey> {
     text.trim().parse().map_err(expected)
 }
 
-/// Splits `text` into number and unit and multiplies; `None` for anything else and on overflow.
-fn parse_with_unit(text: &str, factor: impl Fn(&str) -> Option<u64>) -> Option<u64> {
-    let (number, unit) = split_digits(text.trim());
-    factor(unit.trim_start())?.checked_mul(number.parse().ok()?)
-}
-
-fn split_digits(text: &str) -> (&str, &str) {
-    text.split_at(text.bytes().take_while(u8::is_ascii_digit).count())
-}
-
-/// Decimal places allowed in a size.
-const FRACTION_DIGITS_MAX: usize = 18;
-const DAY_MILLIS: u64 = 86_400_000;
 /// Linux's `TCP_CA_NAME_MAX`, without the NUL.
 const ALGORITHM_LEN_MAX: usize = 15;
 /// Words that a user may mean as on or off. They are refused where they would be taken for a path or a name.
@@ -501,9 +454,11 @@ mod tests {
             ("", None),
             ("s", None),
             ("-1s", None),
-            ("1.5h", None),
-            ("1h30m", None),
-            ("1M", None),
+            ("1.5h", Some(5_400_000)),
+            ("1h 30m", Some(5_400_000)),
+            ("1M", Some(2_630_016_000)),
+            ("1,5h", None),
+            ("18446744073709551615s", None),
             ("99999999999999999999s", None),
             ("18446744073709551615d", None),
         ];
@@ -572,7 +527,7 @@ mod tests {
             ("32MiB", Some(32 << 20)),
             ("500 MB", Some(500_000_000)),
             ("1 TiB", Some(1 << 40)),
-            ("1 PiB", None),
+            ("1 PiB", Some(1 << 50)),
             ("1.5 GiB", Some(3 << 29)),
             ("0.5MiB", Some(512 << 10)),
             ("1.50 MB", Some(1_500_000)),
@@ -580,19 +535,21 @@ mod tests {
             ("0.1 MiB", Some(104_857)),
             ("0.3 GB", Some(300_000_000)),
             ("0.000000000000000001 TiB", Some(0)),
-            ("0.0000000000000000001 TiB", None),
+            ("0.0000000000000000001 TiB", Some(0)),
             ("16777215.999999999999 TiB", Some(u64::MAX - 1)),
             ("16777216.0 TiB", None),
             ("1.5", None),
-            ("1.5 B", None),
-            ("1. GiB", None),
-            (".5 GiB", None),
+            ("1.5 B", Some(1)),
+            ("1. GiB", Some(1 << 30)),
+            (".5 GiB", Some(1 << 29)),
             ("1 .5 GiB", None),
             ("1. 5 GiB", None),
             ("1.5.5 GiB", None),
             ("1,5 GiB", None),
             ("-1.5 GiB", None),
             ("32 mib", None),
+            ("50G", None),
+            ("100 Mb", None),
             ("MiB", None),
             ("20000000 TiB", None),
         ];
