@@ -52,11 +52,7 @@ pub(crate) fn elapsed(seconds: u64) -> String {
 
 /// Formats a timestamp: `2026-11-22 18:36 UTC`.
 pub(crate) fn date(unix_seconds: u64) -> String {
-    let seconds = unix_seconds % 86_400;
-    let (year, month, day) = UnixTime(unix_seconds).date();
-    let hour = seconds / 3600;
-    let minute = seconds / 60 % 60;
-    format!("{year}-{month:02}-{day:02} {hour:02}:{minute:02} UTC")
+    format!("{:#}", UnixTime(unix_seconds))
 }
 
 #[cfg(test)]
