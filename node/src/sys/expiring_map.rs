@@ -1,25 +1,20 @@
 //! A map with limits on its length, its total weight and the age of its entries. The caller passes in the time.
 
-use std::collections::{HashMap, VecDeque};
-use std::hash::Hash;
+use std::hash::{Hash, RandomState};
 use std::time::{Duration, Instant};
+
+use hashlink::LinkedHashMap;
 
 /// A map whose entries expire. When full, it evicts the oldest.
 pub(crate) struct ExpiringMap<K, V> {
-    entries: HashMap<K, ExpiringEntry<V>>,
-    /// The keys in insertion order, with the `number` of their entry. A slot is stale if its entry was removed or
-    /// replaced, so that the numbers differ.
-    queue: VecDeque<(K, u64)>,
+    /// Oldest first. Clients choose the keys, so this needs the standard hasher, which resists collisions.
+    entries: LinkedHashMap<K, ExpiringEntry<V>, RandomState>,
     limits: MapLimits,
     weight: usize,
-    next: u64,
 }
 
 /// An expiring map whose entries all weigh 1.
-pub(crate) fn expiring_map<K: Clone + Eq + Hash, V>(
-    ttl: Duration,
-    len_max: usize,
-) -> ExpiringMap<K, V> {
+pub(crate) fn expiring_map<K: Eq + Hash, V>(ttl: Duration, len_max: usize) -> ExpiringMap<K, V> {
     ExpiringMap::new(MapLimits {
         ttl,
         len_max,
@@ -39,17 +34,14 @@ struct ExpiringEntry<V> {
     value: V,
     weight: usize,
     inserted_at: Instant,
-    number: u64,
 }
 
-impl<K: Clone + Eq + Hash, V> ExpiringMap<K, V> {
+impl<K: Eq + Hash, V> ExpiringMap<K, V> {
     pub(crate) fn new(limits: MapLimits) -> ExpiringMap<K, V> {
         ExpiringMap {
-            entries: HashMap::new(),
-            queue: VecDeque::new(),
+            entries: LinkedHashMap::with_hasher(RandomState::new()),
             limits,
             weight: 0,
-            next: 0,
         }
     }
 
@@ -70,21 +62,13 @@ impl<K: Clone + Eq + Hash, V> ExpiringMap<K, V> {
         {
             self.drop_oldest();
         }
-        let number = self.next;
-        self.next += 1;
         self.weight += weight;
-        self.queue.push_back((key.clone(), number));
         let entry = ExpiringEntry {
             value,
             weight,
             inserted_at: now,
-            number,
         };
         self.entries.insert(key, entry);
-        // Stale slots would let the queue grow without bound.
-        while self.queue.len() > 2 * self.limits.len_max {
-            self.drop_oldest();
-        }
     }
 
     pub(crate) fn remove(&mut self, key: &K) {
@@ -95,22 +79,16 @@ impl<K: Clone + Eq + Hash, V> ExpiringMap<K, V> {
 
     /// Drops the values that have expired, rather than waiting until their space is needed.
     pub(crate) fn drop_expired(&mut self, now: Instant) {
-        while let Some((key, number)) = self.queue.front() {
-            let entry = self.entries.get(key);
-            let is_current = entry.is_some_and(|entry| entry.number == *number);
-            if is_current && self.find(key, now).is_some() {
-                return;
-            }
+        while let Some((key, _)) = self.entries.front()
+            && self.find(key, now).is_none()
+        {
             self.drop_oldest();
         }
     }
 
-    /// Drops the oldest queue slot, and its entry unless the slot is stale.
     fn drop_oldest(&mut self) {
-        if let Some((key, number)) = self.queue.pop_front()
-            && self.entries.get(&key).map(|entry| entry.number) == Some(number)
-        {
-            self.remove(&key);
+        if let Some((_, entry)) = self.entries.pop_front() {
+            self.weight -= entry.weight;
         }
     }
 }
@@ -158,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn renewing_and_forgetting_leaves_no_growing_queue() {
+    fn renewing_and_forgetting_leaves_nothing_behind() {
         let mut recent = recent(10, 100);
         let now = Instant::now();
         for round in 0..1000 {
@@ -166,7 +144,7 @@ mod tests {
             recent.insert(2, round, 1, now);
             recent.remove(&2);
         }
-        assert!(recent.queue.len() <= 20, "{}", recent.queue.len());
+        assert_eq!(recent.entries.len(), 1);
         assert_eq!(recent.find(&1, now), Some(&999));
         assert_eq!(recent.weight, 1);
     }
