@@ -1,7 +1,7 @@
 //! Reads and edits the text of the service's config.toml. It need not be valid, since a broken service can be removed.
 
-use toml::de::DeTable;
 use toml::{Table, Value};
+use toml_edit::{DocumentMut, Item};
 
 /// The value of `data-dir`, whatever mistakes other lines have.
 pub(super) fn data_dir(text: &str) -> Option<String> {
@@ -51,75 +51,64 @@ pub(super) fn strings(text: &str) -> Vec<String> {
     strings
 }
 
-/// Sets `table.key` to `value`, and leaves all other text as it was. `None` if no simple edit does that.
-pub(super) fn with_setting(
-    text: &str,
-    (table, key): (&str, &str),
-    value: &Value,
-) -> Option<String> {
-    let mut expected: Table = text.parse().ok()?;
-    let section = expected.entry(table).or_insert_with(|| Table::new().into());
-    let old = section
-        .as_table_mut()?
-        .insert(key.to_owned(), value.clone());
-    if old.as_ref() == Some(value) {
+/// Sets `table.key`, and keeps the comments. `None` if the text is not TOML, or `table` is something else in it.
+pub(super) fn with_setting(text: &str, (table, key): (&str, &str), new: &Value) -> Option<String> {
+    if value(text, (table, key)).as_ref() == Some(new) {
         return Some(text.to_owned());
     }
-    let mut edits = Vec::new();
-    if old.is_some() {
-        let parsed = DeTable::parse(text).ok()?;
-        let span = parsed.get_ref().get(table)?.get_ref().get(key)?.span();
-        edits.push((span, value.to_string()));
-    } else {
-        // TOML has many ways to write a table, so the key is tried after each line break and brace, and each result is
-        // parsed and compared.
-        let line = format!("{key} = {value}");
-        let end = text.len();
-        edits.push((end..end, format!("\n[{table}]\n{line}\n")));
-        for (offset, found) in text.match_indices(['\n', '{']) {
-            let new = if found == "{" {
-                format!(" {line},")
-            } else {
-                format!("{line}\n")
-            };
-            edits.push((offset + 1..offset + 1, new));
-        }
-        edits.push((end..end, format!("\n{line}\n")));
-        edits.push((0..0, format!("{table}.{line}\n")));
+    let mut config: DocumentMut = text.parse().ok()?;
+    if !config.contains_key(table) {
+        // `toml_edit` would add it above the last comments, which belong to the table before.
+        config = format!("{text}\n[{table}]\n").parse().ok()?;
     }
-    edits
-        .into_iter()
-        .map(|(range, new)| [&text[..range.start], &new, &text[range.end..]].concat())
-        .find(|edited| edited.parse::<Table>().is_ok_and(|table| table == expected))
+    let section = config.get_mut(table)?.as_table_like_mut()?;
+    let mut new: toml_edit::Value = new.to_string().parse().ok()?;
+    if let Some(old) = section.get_mut(key).and_then(Item::as_value_mut) {
+        *new.decor_mut() = old.decor().clone();
+        *old = new;
+    } else {
+        section.insert(key, Item::Value(new));
+    }
+    Some(config.to_string())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn with_all_copies(text: &str) -> Option<String> {
+        with_setting(text, COPIES, &"all".into())
+    }
+
     #[test]
     fn copies_is_set_however_the_table_is_written() {
+        for old in [
+            "[mesh]\na = 1\n[gc]\n",
+            "\u{feff}[mesh]\r\na = 1\r\n",
+            "mesh.a = 1\n",
+            "mesh = { a = 1 }",
+            "mesh.a = 1\nmesh.copies = 'own'",
+        ] {
+            let new = with_all_copies(old).unwrap();
+            assert_eq!(setting(&new, COPIES).as_deref(), Some("all"), "{new}");
+            assert_eq!(value(&new, ("mesh", "a")), Some(Value::Integer(1)), "{new}");
+            assert_eq!(with_all_copies(&new), Some(new));
+        }
+        assert_eq!(with_all_copies("mesh = 1"), None);
+    }
+
+    #[test]
+    fn comments_stay_where_they_are() {
         for (old, new) in [
             ("# [mesh]\n", "# [mesh]\n\n[mesh]\ncopies = \"all\"\n"),
             ("[mesh] # a\n[gc]\n", "[mesh] # a\ncopies = \"all\"\n[gc]\n"),
-            ("[mesh]", "[mesh]\ncopies = \"all\"\n"),
-            ("mesh.a = 1\n", "mesh.copies = \"all\"\nmesh.a = 1\n"),
-            ("mesh = { a = 1 }", "mesh = { copies = \"all\", a = 1 }"),
-            ("# own\nmesh.copies = 'own'", "# own\nmesh.copies = \"all\""),
+            (
+                "[mesh]\n# a\ncopies = 'own' # b\n",
+                "[mesh]\n# a\ncopies = \"all\" # b\n",
+            ),
         ] {
-            assert_eq!(
-                with_setting(old, ("mesh", "copies"), &"all".into()).as_deref(),
-                Some(new)
-            );
-            assert_eq!(
-                with_setting(new, ("mesh", "copies"), &"all".into()).as_deref(),
-                Some(new)
-            );
+            assert_eq!(with_all_copies(old).as_deref(), Some(new));
         }
-        assert_eq!(
-            with_setting("mesh = 1", ("mesh", "copies"), &"all".into()),
-            None
-        );
     }
 
     #[test]
