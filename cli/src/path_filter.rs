@@ -50,7 +50,7 @@ impl FilterArgs {
         }
     }
 
-    /// Returns a suggested correction for each pattern that looks like a regular expression.
+    /// The patterns that look like regular expressions.
     pub(crate) fn regex_like(&self) -> impl Iterator<Item = RegexLikePattern> {
         self.exclude.iter().filter_map(NamePattern::regex_like)
     }

@@ -53,8 +53,9 @@ pub struct Config {
     pub(crate) gc: GcConfig,
     pub(crate) cluster: ClusterConfig,
     pub nix_store: NixStoreConfig,
-    /// The error about a pattern of `nix-store.exclude` that cannot match any name. The node then shares no path of its
-    /// Nix store, since it cannot tell which were meant to stay secret. It still starts, because Nix relies on it.
+    /// The error about a pattern of `nix-store.exclude` that cannot match any name, or looks like a regular expression.
+    /// The node then shares no path of its Nix store, since it cannot tell which were meant to stay secret. It still
+    /// starts, because Nix relies on it.
     pub(crate) exclude_error: Option<ConfigError>,
     /// The glob patterns that look like regular expressions and so are probably mistakes, each with its key.
     pub regex_like: Vec<(&'static str, RegexLikePattern)>,
@@ -345,16 +346,6 @@ impl ConfigLayers {
             None
         };
 
-        for pattern in nix.exclude.clone() {
-            if let Some(found) = RegexLikePattern::detect(&pattern) {
-                // The pattern is excluded both as a glob and as the regular expression that was probably meant, since a
-                // wrong guess could offer a secret. The exception is `*`: nobody shares a store to exclude all of it.
-                if found.suggestion != "*" {
-                    nix.exclude.push(format!("*{}*", found.suggestion));
-                }
-                config.regex_like.push(("nix-store.exclude", found));
-            }
-        }
         for (_, pattern) in config.oidc.iter().flat_map(|oidc| &oidc.claims) {
             if let Some(found) = RegexLikePattern::detect(pattern) {
                 config.regex_like.push(("oidc.claims", found));
@@ -479,11 +470,14 @@ fn parse_upstream(table: &SettingsTable) -> Result<UpstreamConfig, ConfigError> 
 }
 
 fn find_exclude_error(table: &SettingsTable, patterns: &[String]) -> Option<ConfigError> {
-    let pattern = patterns
-        .iter()
-        .find(|pattern| pattern.parse::<NamePattern>().is_err())?;
-    let expected = "one name for each item, without its hash, of letters, digits, +-._?= and *";
-    Some(table.bad_value("nix-store.exclude", pattern, expected))
+    patterns.iter().find_map(|pattern| {
+        let expected = match pattern.parse::<NamePattern>() {
+            Ok(name) if name.regex_like().is_none() => return None,
+            Ok(_) => "no regular expression: * stands for any characters, and .** for a dot and any characters",
+            Err(_) => "one name for each item, without its hash, of letters, digits, +-._?= and *",
+        };
+        Some(table.bad_value("nix-store.exclude", pattern, expected))
+    })
 }
 
 /// Parses section `[s3]`. Without a bucket it returns `None`, but still checks all keys except the two durations.

@@ -23,7 +23,6 @@ pub struct NamePattern(String);
 pub struct NamePatternError;
 
 impl NamePattern {
-    /// Returns a suggested correction if the pattern was probably written as a regular expression.
     pub fn regex_like(&self) -> Option<RegexLikePattern> {
         RegexLikePattern::detect(&self.0)
     }
@@ -34,62 +33,35 @@ impl NamePattern {
     }
 }
 
-/// A pattern that was probably written as a regular expression. It stays valid, since it may be intended.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RegexLikePattern {
-    written: String,
-    /// The pattern that does what the regular expression would.
-    pub(crate) suggestion: String,
-}
+/// A pattern that was probably written as a regular expression. Its text is the warning about it.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+#[error(
+    "'{0}' looks like a regular expression, but only * is special in a pattern: it stands for any characters, and .** for a dot and any characters"
+)]
+pub struct RegexLikePattern(String);
 
 impl RegexLikePattern {
-    /// Returns the pattern with a suggested correction if it looks like a regular expression, and else `None`.
     pub fn detect(pattern: &str) -> Option<Self> {
-        let mut suggestion = pattern
-            .trim_start_matches('^')
-            .trim_end_matches('$')
-            .replace("\\.", ".");
-        // `.*` is taken for a regular expression, unless the pattern has another `*` (`*.tar.*`), or has one `.*` whose
-        // dot seems to continue a file name or a version (`app.tar.*`, `python3.*`).
-        let has_own_star = pattern.replace(".*", "").contains('*');
-        let (before, _) = pattern.split_once(".*").unwrap_or_default();
-        let last_word = before.rsplit(['-', '_', '/', ':']).next().unwrap_or(before);
-        let is_part_of_name =
-            last_word.contains('.') || last_word.ends_with(|c: char| c.is_ascii_digit());
-        if !has_own_star && (!is_part_of_name || pattern.matches(".*").count() > 1) {
-            suggestion = suggestion.replace(".*", "*");
-        }
-        suggestion = suggestion.replace(".+", "*").replace(".?", "*");
-        // In a regular expression, `?` makes the character before it optional. With a `=`, it begins a URL's query.
-        while !suggestion.contains('=')
-            && let Some((before, after)) = suggestion.split_once('?')
-        {
-            let before = before.strip_suffix(char::is_alphanumeric).unwrap_or(before);
-            suggestion = format!("{before}*{after}");
-        }
-        // No name begins like this, but a regular expression also matches inside a name.
-        if suggestion.starts_with('-') {
-            suggestion.insert(0, '*');
-        }
-        let written = pattern.to_owned();
-        (suggestion != written).then_some(Self {
-            written,
-            suggestion,
-        })
+        let is_regex = pattern.starts_with(['^', '-'])
+            || pattern.ends_with('$')
+            || ["\\.", ".+"].iter().any(|part| pattern.contains(part))
+            // With a `=`, a `?` begins the query of a URL.
+            || (pattern.contains('?') && !pattern.contains('='))
+            || has_regex_wildcard(pattern);
+        is_regex.then(|| Self(pattern.to_owned()))
     }
 }
 
-impl fmt::Display for RegexLikePattern {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self {
-            written,
-            suggestion,
-        } = self;
-        write!(
-            f,
-            "'{written}' looks like a regular expression, but only * is special in a pattern: write '{suggestion}'"
-        )
-    }
+/// Whether a `.*` in the pattern is that of a regular expression. It is not if there is another `*` (`*.tar.*`), or if
+/// its dot continues a file name or a version (`app.tar.*`, `python3.*`).
+fn has_regex_wildcard(pattern: &str) -> bool {
+    let Some((before, after)) = pattern.split_once(".*") else {
+        return false;
+    };
+    let has_own_star = pattern.replace(".*", "").contains('*');
+    let word = before.rsplit(['-', '_', '/', ':']).next().unwrap_or(before);
+    let is_part_of_name = word.contains('.') || word.ends_with(|c: char| c.is_ascii_digit());
+    !has_own_star && (!is_part_of_name || after.contains(".*"))
 }
 
 impl FromStr for NamePattern {
@@ -127,23 +99,21 @@ mod tests {
 
     #[test]
     fn a_regular_expression_is_distinguished_from_a_pattern() {
-        for (written, suggestion) in [
-            (".*", "*"),
-            (".*-vendor", "*-vendor"),
-            (".*docker-image.*", "*docker-image*"),
-            ("docker-image-.*", "docker-image-*"),
-            ("secret.*", "secret*"),
-            ("python3.*-env.*", "python3*-env*"),
-            ("secret-.+", "secret-*"),
-            (".*.iso", "*.iso"),
-            ("secrets?", "secret*"),
-            ("-source", "*-source"),
-            ("refs/heads/.*", "refs/heads/*"),
-            ("^v1\\.0$", "v1.0"),
+        for regex in [
+            ".*",
+            ".*-vendor",
+            ".*docker-image.*",
+            "docker-image-.*",
+            "secret.*",
+            "python3.*-env.*",
+            "secret-.+",
+            ".*.iso",
+            "secrets?",
+            "-source",
+            "refs/heads/.*",
+            "^v1\\.0$",
         ] {
-            let found = RegexLikePattern::detect(written).map(|found| found.suggestion);
-            assert_eq!(found.as_deref(), Some(suggestion), "{written}");
-            assert_eq!(RegexLikePattern::detect(suggestion), None, "{suggestion}");
+            assert!(RegexLikePattern::detect(regex).is_some(), "{regex}");
         }
         for plain in [
             "*",

@@ -226,7 +226,8 @@ sections! {
         /// Name only keys of public caches.
         public_keys: Vec<PublicKey> = ListOf(NIXOS_KEY) => list(value::public_key);
         /// Names of paths that are never offered, nor pushed by queue or watch-store, without the
-        /// hash; * stands for any characters. While one of them can match no name, all are left out.
+        /// hash; * stands for any characters. While one of them can match no name, or looks like a
+        /// regular expression, all are left out.
         exclude: Vec<String> = EmptyList => list(value::name_pattern);
         /// Whether to offer source trees, archives, patches and other downloads too.
         share_sources: bool = Text("false") => one(value::switch);

@@ -499,6 +499,8 @@ fn a_pattern_that_matches_no_name_is_an_error_and_excludes_everything() {
         "\"secret-*",
         "secret-[0-9]",
         "^secret",
+        "secret.*",
+        "secrets?",
         "geheim-ü",
         "psz32zc269jz40cx0spbf4rz4k0q39dj-secret",
         "",
@@ -509,10 +511,10 @@ fn a_pattern_that_matches_no_name_is_an_error_and_excludes_everything() {
         assert!(faults[0].message.contains(&format!("is `{pattern}`")));
         assert!(show(&file, &[]).is_err());
     }
-    let config = load("", &[(variable, "secret-*\r\n*.key, g++-?\t.*")]).unwrap();
+    let config = load("", &[(variable, "secret-*\r\n*.key, g++-*\t.**")]).unwrap();
     assert_eq!(
         config.nix_store.exclude,
-        ["secret-*", "*.key", "g++-?", ".*", "*g++-**"]
+        ["secret-*", "*.key", "g++-*", ".**"]
     );
 }
 

@@ -162,7 +162,8 @@ fn a_pattern_that_can_match_nothing_is_refused() {
 fn a_regular_expression_gets_a_warning_and_a_pattern_gets_none() {
     let node = TestNode::start();
     let store = chain();
-    push(&store, &node, 0, &["--exclude=.*-vendor"]).prints("write '*-vendor'");
+    push(&store, &node, 0, &["--exclude=.*-vendor"])
+        .prints("'.*-vendor' looks like a regular expression");
     let plain = push(&store, &node, 0, &["--exclude=*.tar.*"]);
     assert!(!plain.stderr.contains("regular expression"));
 }

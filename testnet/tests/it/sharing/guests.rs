@@ -11,7 +11,7 @@ use testnet::sharing::SharingCluster;
 use super::{LONG_DEADLINE, noise};
 
 fn open_config() -> String {
-    format!("exclude = [\".*-secret\"]\n{LONG_DEADLINE}[http]\nallowed-hosts = [\"{HOST}\"]")
+    format!("exclude = [\"*-secret-*\"]\n{LONG_DEADLINE}[http]\nallowed-hosts = [\"{HOST}\"]")
 }
 
 /// A Nix with an empty store, which uses the first node.
@@ -50,7 +50,6 @@ fn a_guest_gets_what_its_host_offers_and_nothing_else() {
     for path in [&unsigned, &excluded] {
         assert_eq!(status_for_guest(&sharing, path), 404, "{path}");
     }
-    assert!(node.run(&["status"]).stdout.contains("write '*-secret'"));
 
     assert_eq!(node.narinfo("main", &offered).status, 404);
     let as_pusher = node.send_as_admin(narinfo_for_guest(&sharing, &offered));
