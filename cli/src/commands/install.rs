@@ -51,6 +51,11 @@ mod summary;
 
 pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
     let ui = &context.ui;
+    // The patterns go into `nix-store.exclude`, where such a one excludes everything.
+    if args.filter.regex_like().next().is_some() {
+        let message = "the service takes no regular expression: correct --exclude";
+        return Err(CliError::Usage(message.to_owned()));
+    }
     let ticket = read_ticket(ui, args)?;
     // On NixOS and nix-darwin, nix.conf is generated and cannot be edited.
     let ConfScope::System(file) = service::scope() else {

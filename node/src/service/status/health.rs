@@ -538,7 +538,8 @@ pub(crate) fn check_clock(ahead: i64) -> Option<Problem> {
 }
 
 pub(crate) fn exclude_problem(fault: &ConfigError) -> Problem {
-    let title = "Nothing of the Nix store is offered, because an excluded name can match no path";
+    let title =
+        "Nothing of the Nix store is offered, because an excluded name is not a valid pattern";
     let hint = "Correct `nix-store.exclude`, and restart the node.";
     Warning.of(title, fault.to_string(), hint)
 }
