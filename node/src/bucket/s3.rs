@@ -17,32 +17,25 @@ use crate::sys::log::chain;
 pub enum BucketSetupError {
     #[error("[s3] in the configuration")]
     Options(#[from] S3OptionsError),
-    /// An `AWS_…` environment variable is malformed. Only a restart can change that.
-    #[error("access key of the bucket")]
-    Credentials(#[from] io::Error),
 }
 
 /// Returns the bucket and its display name, without sending a request. Blocks on the disk.
 pub(crate) async fn open(config: &S3Config) -> Result<(Arc<dyn Bucket>, String), BucketSetupError> {
-    let credentials = credentials(config).await?;
+    let credentials = credentials(config).await;
     let bucket = S3Bucket::new(options(config, credentials))?;
     let name = format!("s3://{}/{}", config.bucket, config.prefix);
     Ok((Arc::new(bucket), name))
 }
 
-/// Sets up the credentials. An unreadable key file or profile is no error: the bucket is down until it can be read.
-async fn credentials(config: &S3Config) -> io::Result<S3Credentials> {
+/// Sets up the credentials. A key that cannot be read is no error: the bucket is down until it can be read.
+async fn credentials(config: &S3Config) -> S3Credentials {
     let credentials = match config.key_files.clone() {
         // The bucket's errors show only the root cause, so that has to name the file.
         Some((id, secret)) => S3Credentials::read_with(move || {
             access_key::read_files(&id, &secret)
                 .map_err(|error| io::Error::other(format!("{}; {KEY_FILE_HINT}", chain(&error))))
         }),
-        None => {
-            // This call only rejects malformed `AWS_…` variables at startup.
-            access_key::read_aws_settings()?;
-            access_key::from_aws_settings(&region(config))
-        }
+        None => access_key::from_aws_settings(&region(config)),
     };
     if let Err(error) = credentials.check().await {
         tracing::warn!(
@@ -50,7 +43,7 @@ async fn credentials(config: &S3Config) -> io::Result<S3Credentials> {
             "the bucket is not used until its access key can be read"
         );
     }
-    Ok(credentials)
+    credentials
 }
 
 const KEY_FILE_HINT: &str = "put the key there, owned by the node's user and with mode 600";

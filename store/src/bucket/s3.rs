@@ -49,7 +49,7 @@ use super::{
 use crate::breaker::{BreakerPolicy, CircuitBreaker};
 use crate::lock::Mutex;
 
-pub use aws_settings::AwsSettings;
+pub use aws_settings::AccessKeyPart;
 pub use credentials::{CredentialsError, S3Credentials};
 pub use options::{S3Options, S3OptionsError};
 pub use policy::S3RetryPolicy;

@@ -1,4 +1,4 @@
-//! Tests that a node reads its S3 key in all common formats, and reads it again once it expires or is refused.
+//! Tests that a node reads its S3 key from files, variables or a profile, and reads it again once it expires or is refused.
 
 use std::fs;
 use std::sync::{Arc, Mutex};
@@ -42,15 +42,12 @@ fn a_node_serves_without_its_key_and_uses_the_bucket_once_that_is_back_with_gara
     let S3Access { key_id, secret, .. } = garage.access();
     let dir = temp_dir();
     let text = format!(
-        "[default]\n  aws_access_key_id = {key_id}\n  aws_secret_access_key = {secret}\n  region = r\n"
+        "[default]\naws_access_key_id = {key_id}\naws_secret_access_key = {secret}\nregion = r\n"
     );
     let file = dir.path().join("key");
     write_private(&file, &text);
     let name = file.to_str().unwrap();
-    let variables = [
-        ("AWS_SHARED_CREDENTIALS_FILE", name),
-        ("AWS_EC2_METADATA_DISABLED", "true"),
-    ];
+    let variables = [("AWS_SHARED_CREDENTIALS_FILE", name), NO_INSTANCE_ROLE];
     let [old, new] =
         ["before", "after"].map(|name| NixClient::host().add_file(name, b"the key was lost"));
     for key_files in [
@@ -140,25 +137,25 @@ fn a_new_key_in_a_profile_or_in_files_is_used_once_the_old_is_refused_with_garag
 }
 
 #[test]
-fn a_key_in_variables_or_a_profile_is_used_however_it_was_saved_with_garage() {
+fn a_key_in_variables_or_a_profile_is_used_whatever_its_line_ends_with_garage() {
     let garage = GarageServer::start();
     let S3Access { key_id, secret, .. } = garage.access();
     let dir = temp_dir();
     let profile = dir.path().join("profile");
-    let text = format!(
-        "\u{feff}[work]\r\naws_access_key_id = \"{key_id}\"\r\naws_secret_access_key = '{secret}' \r\n"
-    );
-    let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
-    fs::write(&profile, utf16).unwrap();
+    let text =
+        format!("[work]\r\naws_access_key_id = {key_id}\r\naws_secret_access_key = {secret} \r\n");
+    write_private(&profile, &text);
     let path = NixClient::host().add_file("with-a-saved-key", b"x");
     for variables in [
         [
-            ("AWS_ACCESS_KEY_ID", &*format!("\"{key_id}\"\r")),
+            ("AWS_ACCESS_KEY_ID", &*format!("{key_id}\r")),
             ("AWS_SECRET_ACCESS_KEY", &*format!("{secret}\n")),
+            NO_INSTANCE_ROLE,
         ],
         [
-            ("AWS_SHARED_CREDENTIALS_FILE", &*format!("{profile:?}\r")),
-            ("AWS_PROFILE", "work\r"),
+            ("AWS_SHARED_CREDENTIALS_FILE", profile.to_str().unwrap()),
+            ("AWS_PROFILE", "work"),
+            NO_INSTANCE_ROLE,
         ],
     ] {
         let config = without_key(garage.access());
@@ -169,42 +166,50 @@ fn a_key_in_variables_or_a_profile_is_used_however_it_was_saved_with_garage() {
 }
 
 #[test]
-fn a_key_that_cannot_stand_in_a_header_is_named_at_the_start() {
+fn a_malformed_key_or_profile_is_named_at_the_start() {
     let mut node = TestNode::start();
     node.stop();
     let server = serve_http(|_, _| ("403 Forbidden".into(), Vec::new()));
     node.configure(&format!(
         "{ISOLATED}[s3]\nbucket = \"nix\"\nendpoint = \"http://{server}\"\n"
     ));
-    let key = [("AWS_ACCESS_KEY_ID", "id"), ("AWS_SECRET_ACCESS_KEY", "s")];
-    for name in ["AWS_ACCESS_KEY_ID", "AWS_SESSION_TOKEN"] {
-        program::run(node.up_command().envs(key).env(name, "two\nlines"))
-            .exits_with(1)
-            .prints(&format!("{name} has several lines"));
+    let log_with = |variables: &[(&str, &str)]| {
+        let variables = variables.iter().copied().chain([NO_INSTANCE_ROLE]);
+        let running = program::start(node.up_command().envs(variables));
+        until("the node to answer", || {
+            node.run(&["cache", "list"]).status.success()
+        });
+        running.terminate().succeeds()
+    };
+    let id = ("AWS_ACCESS_KEY_ID", "id");
+    let secret = ("AWS_SECRET_ACCESS_KEY", "s");
+    for (name, value, fault) in [
+        (id.0, "two\nlines", "the access key ID has several lines"),
+        (secret.0, "'s'", "the secret is in quotes"),
+        ("AWS_SESSION_TOKEN", "a b", "the session token has a space"),
+    ] {
+        log_with(&[id, secret, (name, value)]).prints(fault);
     }
 
     let dir = temp_dir();
     let profile = dir.path().join("profile");
+    let file = profile.to_str().unwrap();
     for (text, fault) in [
         (
             "[default]\naws_access_key_id = i\u{1}d\naws_secret_access_key = s",
             "the access key ID has",
         ),
+        (
+            "[default]\naws_access_key_id = id\naws_secret_access_key = s\n  region = r",
+            "the secret has several lines",
+        ),
         ("aws_access_key_id = id", "could not parse"),
+        ("[default]\n  aws_access_key_id = id", "indented keys"),
+        ("\u{feff}[default]\n", "byte order mark"),
     ] {
         write_private(&profile, text);
-        // A file can be corrected while the node runs, so it starts.
-        let running = program::start(
-            node.up_command()
-                .env("AWS_SHARED_CREDENTIALS_FILE", &profile),
-        );
-        until("the node to answer", || {
-            node.run(&["cache", "list"]).status.success()
-        });
-        running
-            .terminate()
-            .succeeds()
-            .prints(profile.to_str().unwrap())
+        log_with(&[("AWS_SHARED_CREDENTIALS_FILE", file)])
+            .prints(file)
             .prints(fault);
     }
 }
@@ -217,3 +222,4 @@ fn without_key(access: &S3Access) -> String {
 }
 
 const ENDPOINT: &str = "AWS_CONTAINER_CREDENTIALS_FULL_URI";
+const NO_INSTANCE_ROLE: (&str, &str) = ("AWS_EC2_METADATA_DISABLED", "true");

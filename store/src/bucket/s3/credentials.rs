@@ -2,9 +2,9 @@
 
 use std::collections::VecDeque;
 use std::error::Error;
+use std::fmt;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
-use std::{fmt, io};
 
 use aws_config::provider_config::ProviderConfig;
 use aws_credential_types::Credentials as Key;
@@ -16,7 +16,7 @@ use thiserror::Error;
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 
-use super::aws_settings::{AwsSettings, validate_key};
+use super::aws_settings::{find_key, validate_key};
 use super::connector;
 use crate::lock;
 
@@ -51,9 +51,7 @@ impl S3Credentials {
     /// A fixed key. Surrounding white space is ignored.
     pub fn new(key_id: &str, secret: &str) -> Self {
         let key = new_access_key(key_id, secret);
-        Self::from_source(move || {
-            future::ProvideCredentials::ready(validate_key(key.clone(), "the key"))
-        })
+        Self::from_source(move || future::ProvideCredentials::ready(validate_key(&key, "the key")))
     }
 
     /// The key whose id and secret `read` returns. It runs on the caller's thread.
@@ -63,25 +61,21 @@ impl S3Credentials {
         Self::from_source(move || {
             let key = read().map(|(key_id, secret)| new_access_key(&key_id, &secret));
             let key = key.map_err(SdkError::invalid_configuration);
-            future::ProvideCredentials::ready(key.and_then(|key| validate_key(key, "the key")))
+            future::ProvideCredentials::ready(key.and_then(|key| validate_key(&key, "the key")))
         })
     }
 
     /// Uses the first of these that has a key: environment, profile, web identity, container, instance. A role is
-    /// assumed in `region`. `read` runs on the caller's thread, each time that a key is needed.
-    pub fn from_aws_chain(
-        region: &str,
-        tls: ClientConfig,
-        read: fn() -> io::Result<AwsSettings>,
-    ) -> Self {
-        let config = ProviderConfig::without_region()
-            .with_region(Some(Region::new(region.to_owned())))
-            .with_http_client(connector::unpooled_client(tls));
+    /// assumed in `region`.
+    pub fn from_aws_chain(region: &str, tls: ClientConfig) -> Self {
+        let region = Region::new(region.to_owned());
+        let client = connector::unpooled_client(tls);
         Self::from_source(move || {
-            let config = config.clone();
+            // A configuration and its clones read the profiles only once, so each query needs a new one.
+            let config = ProviderConfig::without_region().with_http_client(client.clone());
+            let region = region.clone();
             future::ProvideCredentials::new(async move {
-                let settings = read().map_err(SdkError::invalid_configuration)?;
-                timeout(SOURCE_TIME_MAX, settings.find_key(&config))
+                timeout(SOURCE_TIME_MAX, find_key(config, region))
                     .await
                     .unwrap_or_else(|_| Err(SdkError::provider_timed_out(SOURCE_TIME_MAX)))
             })
@@ -221,7 +215,7 @@ fn expires_within(key: &Key, time: Duration) -> bool {
 }
 
 fn new_access_key(key_id: &str, secret: &str) -> Key {
-    Key::new(key_id.trim(), secret.trim(), None, None, "attic-node")
+    Key::new(key_id, secret, None, None, "attic-node")
 }
 
 /// How many recent keys are remembered for redaction.
