@@ -18,6 +18,7 @@ use crate::client::{
     BearerToken, Client, Endpoint, LocalNodeCheck, PortOwnerCheck, RetryPolicy, connectable_address,
 };
 use crate::exit::{CliError, Result};
+use crate::input::secret;
 use crate::logins::{LoginsFile, StoredLoginRef};
 use crate::machine::{home, service};
 use crate::ui::Ui;
@@ -326,14 +327,19 @@ impl Context {
     /// The token from `--token-file`, or else from the login or the environment.
     fn named_token(&self) -> Result<Option<BearerToken>> {
         if let Some(file) = &self.args.token_file {
-            let text = pasted_secrets::token(&pasted_secrets::read_private(file)?);
+            let text = secret::token(&pasted_secrets::read_private(file)?, file.display())?;
             return parse_token(&text, file).map(Some);
         }
         if !self.reads_token_variable {
             return Ok(self.login_token.clone());
         }
         token_in_environment()
-            .map(|text| parse_token(&pasted_secrets::token(&text), Path::new(TOKEN_VARIABLE)))
+            .map(|text| {
+                parse_token(
+                    &secret::token(&text, TOKEN_VARIABLE)?,
+                    Path::new(TOKEN_VARIABLE),
+                )
+            })
             .transpose()
     }
 }

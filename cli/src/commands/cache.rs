@@ -39,7 +39,7 @@ pub(super) async fn run(context: &Context, subcommand: CacheCommand) -> Result<(
 async fn create(context: &Context, args: CacheCreateArgs) -> Result<()> {
     let ui = &context.ui;
     let key = match &args.key_file {
-        Some(file) => Some(read_secret_key(ui, file)?),
+        Some(file) => Some(read_secret_key(file)?),
         None => None,
     };
     let client = context.client()?;

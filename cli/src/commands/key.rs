@@ -24,7 +24,7 @@ pub(super) async fn run(context: &Context, subcommand: KeyCommand) -> Result<()>
         } => {
             let key = KeyImport {
                 keep_old_seconds: keep_old.map(DurationArg::seconds),
-                ..read_secret_key(ui, file)?
+                ..read_secret_key(file)?
             };
             let view = after_caveats(ui, client.import_key(cache, &key).await?);
             (view, true, json.json)

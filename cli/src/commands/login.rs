@@ -107,11 +107,12 @@ fn given_token(context: &Context, args: &LoginArgs) -> Result<Option<String>> {
         (None, Some(file)) => pasted_secrets::read_private(file)?,
         (None, None) if args.address.is_some() && secret::is_input_redirected() => {
             let piped = pasted_secrets::read_private(Path::new("-"))?;
-            return Ok(Some(pasted_secrets::token(&piped)).filter(|token| !token.is_empty()));
+            let token = secret::token(&piped, "standard input")?;
+            return Ok(Some(token).filter(|token| !token.is_empty()));
         }
         (None, None) => return Ok(None),
     };
-    Ok(Some(pasted_secrets::token(&text)))
+    secret::token(&text, "read token").map(Some)
 }
 
 fn list(ui: &Ui, logins: &LoginsFile) -> Result<()> {

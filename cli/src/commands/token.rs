@@ -13,6 +13,7 @@ use crate::args::token::{TokenCommand, TokenCreateArgs, TokenRevokeArgs};
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::date;
+use crate::input::secret;
 use crate::show::caveats::{after_caveats, show_caveats};
 use crate::ui::Ui;
 
@@ -65,13 +66,13 @@ fn print_created(ui: &Ui, created: &TokenCreateReply) -> Result<()> {
     ui.data(&created.token)
 }
 
-/// Extracts the token from `given`, or from standard input for `-`, without the stray text that pasting may add.
+/// Reads the token from `given`, or from standard input for `-`.
 fn read(given: String) -> Result<String> {
     if given != "-" {
-        return Ok(pasted_secrets::token(&given));
+        return secret::token(&given, "read token");
     }
     let text = pasted_secrets::read_private(Path::new("-"))?;
-    Ok(pasted_secrets::token(&text))
+    secret::token(&text, "standard input")
 }
 
 async fn inspect(context: &Context, token: String, json: bool) -> Result<()> {

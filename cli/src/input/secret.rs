@@ -2,6 +2,7 @@
 
 use std::env;
 use std::ffi::OsString;
+use std::fmt::Display;
 use std::io::{self, ErrorKind, Write};
 use std::os::fd::AsRawFd;
 use std::os::unix::process::CommandExt;
@@ -12,6 +13,7 @@ use attic_node_core::config::pasted_secrets;
 use rustix::fs::{FileType, fstat};
 use rustix::io::{FdFlags, fcntl_setfd, ioctl_fionbio};
 
+use crate::exit::{CliError, Result};
 use crate::ui::Ui;
 
 /// Returns `given` itself, the text of the file or pipe that it names, or standard input for `-`.
@@ -20,6 +22,14 @@ pub(crate) fn read(given: &str) -> io::Result<String> {
         return pasted_secrets::read(Path::new(given));
     }
     Ok(given.to_owned())
+}
+
+/// Trims a token, and refuses one with other text around it. The error names `origin`.
+pub(crate) fn token(text: &str, origin: impl Display) -> Result<String> {
+    match pasted_secrets::token(text) {
+        Ok(token) => Ok(token.to_owned()),
+        Err(error) => Err(CliError::Usage(format!("{origin}: {error}"))),
+    }
 }
 
 /// Whether standard input is a pipe or a file, so that it may have a secret.

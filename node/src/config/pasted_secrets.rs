@@ -1,40 +1,40 @@
-//! Extracts signing keys, access tokens, path lists and tickets from pasted text.
+//! Reads the signing keys, access tokens and tickets that users paste or save.
 //!
-//! Mail clients wrap long words and prefix lines with `>`. Chats and web pages add quotes, brackets and invisible
-//! characters. Files add labels. The text is therefore searched, and must contain exactly one ticket, key or token.
+//! A key or a token must stand alone. A ticket is searched for, since it travels by mail and chat: these wrap it, prefix
+//! its lines with `>`, and add quotes, brackets and invisible characters.
 
 use std::fs::File;
 use std::io;
 use std::path::Path;
+use std::str::FromStr;
 
 use attic_p2p::membership::backup::ClusterBackup;
 use attic_store::signature::{KeyError, PublicKey, SecretKey};
-use data_encoding::BASE64URL_NOPAD;
 use thiserror::Error;
 
 use crate::api::ticket_cluster;
 use crate::sys::file::{FileError, read_secret};
-use crate::sys::text::{self, is_invisible};
+use crate::sys::text;
 
-/// An error extracting a key. Messages never include the text, which may be secret.
+/// A text that is not one key. Messages never include the text, which may be secret.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum PastedKeyError {
-    /// The text has no key.
-    #[error("no key: expected name:base64")]
-    Missing,
-    /// The key is damaged.
-    #[error(transparent)]
-    Malformed(#[from] KeyError),
-    /// The text has this many keys.
-    #[error("{0} keys, expected one")]
-    Several(usize),
-    /// The text has only the public key of this name.
+    #[error("{0}: expected only name:base64, on one line and without quotes")]
+    Malformed(KeyError),
+    #[error("key has a label: expected only name:base64, without = in the name")]
+    Label,
+    /// The text is the public key of this name.
     #[error(
         "public key {0}, where the secret one is wanted: that is in the first of the two files which \
          `nix-store --generate-binary-cache-key` writes"
     )]
     Public(String),
 }
+
+/// A token has other text around it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
+#[error("expected only the token, on one line and without a label or quotes")]
+pub struct PastedTokenError;
 
 /// Reads a file of at most a MiB, or standard input for `-`.
 ///
@@ -66,72 +66,41 @@ pub fn ticket(text: &str) -> Result<String, usize> {
     // `=` is never part of a ticket: it is an assignment or a soft line break in raw mail.
     let text = text.to_ascii_lowercase().replace('=', " ");
     let words = words(&text);
-    let start_of = |word: &str| word.find(TICKET_PREFIX);
-    let parse_ticket = |text: &str| ticket_cluster(text).is_ok().then(|| text.to_owned());
-    let mut tickets = find_values(&words, start_of, parse_ticket);
+    let mut tickets = find_tickets(&words);
     match tickets.len() {
         0 => {
-            let mut beginnings = words.iter().filter_map(|word| word.get(start_of(word)?..));
-            Ok(beginnings.next().unwrap_or(text.trim()).to_owned())
+            let beginning = words.iter().find_map(|word| from_ticket_prefix(word));
+            Ok(beginning.unwrap_or(text.trim()).to_owned())
         }
         1 => Ok(tickets.remove(0)),
         several => Err(several),
     }
 }
 
-/// The secret key in `text`, as `name:base64`.
-pub fn secret_key(text: &str) -> Result<String, PastedKeyError> {
-    let words = words_of_key(text);
-    let mut keys = find_values(&words, key_start, |text| Some(secret(text)?.to_text()));
-    match keys.len() {
-        0 => Err(match public_keys(&words).first() {
-            Some(key) => PastedKeyError::Public(key.name().to_owned()),
-            None => malformed_key_error::<SecretKey>(&words),
-        }),
-        1 => Ok(keys.remove(0)),
-        several => Err(PastedKeyError::Several(several)),
-    }
-}
-
-/// The public key in `text`; of a secret key, its public half.
-pub fn public_key(text: &str) -> Result<PublicKey, PastedKeyError> {
-    let words = words_of_key(text);
-    let mut keys = public_keys(&words);
-    if keys.is_empty() {
-        keys = find_values(&words, key_start, |text| Some(secret(text)?.public()));
-    }
-    match keys.len() {
-        0 => Err(malformed_key_error::<PublicKey>(&words)),
-        1 => Ok(keys.remove(0)),
-        several => Err(PastedKeyError::Several(several)),
-    }
-}
-
-/// Whether other words precede the key of this name on its line. In `my cache:…` the name is read as `cache`, which may
-/// not be what was meant, so the user must be warned.
-pub fn has_text_before(name: &str, text: &str) -> bool {
-    let visible = text.replace(is_invisible, "");
-    let start = format!("{name}:");
-    !visible.lines().any(|line| {
-        line.trim_start().starts_with(&start)
-            || line
-                .trim_start_matches([' ', '\t', '>', '"', '\''])
-                .starts_with(&start)
+pub fn secret_key(text: &str) -> Result<SecretKey, PastedKeyError> {
+    parse_key(text).map_err(|error| match parse_key::<PublicKey>(text) {
+        Ok(key) => PastedKeyError::Public(key.name().to_owned()),
+        Err(_) => error,
     })
 }
 
-/// The only JSON web token or admin token in `text`, or else the trimmed text.
-pub fn token(text: &str) -> String {
-    let words = words(text);
-    // This skips a label, as in `TOKEN=…`.
-    let start_of = |word: &str| Some(word.rfind('=').map_or(0, |at| at + 1));
-    let mut tokens = find_values(&words, start_of, |text| {
-        is_token(text).then(|| text.to_owned())
-    });
-    match tokens.len() {
-        1 => tokens.remove(0),
-        _ => text.trim().to_owned(),
+/// Parses a public key, or takes the public half of a secret one.
+pub fn public_key(text: &str) -> Result<PublicKey, PastedKeyError> {
+    match parse_key::<SecretKey>(text) {
+        Ok(key) => Ok(key.public()),
+        Err(_) => parse_key(text),
     }
+}
+
+/// Trims a token. It may be empty.
+pub fn token(text: &str) -> Result<&str, PastedTokenError> {
+    let token = text.trim();
+    let is_allowed = |c: char| c.is_ascii_graphic() && !"\"'=".contains(c);
+    // Base64 may end in `=`.
+    if !token.trim_end_matches('=').chars().all(is_allowed) {
+        return Err(PastedTokenError);
+    }
+    Ok(token)
 }
 
 /// The cluster key, if `text` is a backup of a cluster. Otherwise the trimmed text.
@@ -142,82 +111,38 @@ pub fn cluster_key(text: &str) -> String {
     }
 }
 
-/// The non-empty lines of a list, without surrounding quotes and trailing commas. Lines beginning
-/// with `# ` are comments.
-pub fn lines(text: &str) -> impl Iterator<Item = &str> {
-    let lines = text.split(['\n', '\0']).map(|line| {
-        let line = line.trim_matches(|c: char| c.is_whitespace() || is_invisible(c));
-        let line = line.strip_suffix(',').unwrap_or(line);
-        let mut quoted = ['"', '\'']
-            .into_iter()
-            .filter_map(|mark| line.strip_prefix(mark)?.strip_suffix(mark));
-        quoted.next().unwrap_or(line)
-    });
-    lines.filter(|line| !line.is_empty() && !line.starts_with("# "))
-}
-
-fn secret(text: &str) -> Option<SecretKey> {
-    text.parse().ok()
-}
-
-fn public_keys(words: &[String]) -> Vec<PublicKey> {
-    find_values(words, key_start, |text| text.parse().ok())
-}
-
-/// Splits text into words. A text that is exactly one key stays one word, whatever punctuation its name has.
-fn words_of_key(text: &str) -> Vec<String> {
-    let trimmed = text.trim();
-    if secret(trimmed).is_some() || trimmed.parse::<PublicKey>().is_ok() {
-        return vec![trimmed.to_owned()];
+fn parse_key<K: FromStr<Err = KeyError>>(text: &str) -> Result<K, PastedKeyError> {
+    // In `SIGNING_KEY=name:base64`, the label would pass for a part of the name.
+    if let Some((name, _)) = text.split_once(':')
+        && name.contains('=')
+    {
+        return Err(PastedKeyError::Label);
     }
-    words(text)
+    text.trim().parse().map_err(PastedKeyError::Malformed)
 }
 
-/// Offset of the key name, skipping a label as in `SIGNING_KEY=name:base64`.
-fn key_start(word: &str) -> Option<usize> {
-    let name = &word[..word.find(':')?];
-    let begin = match name.split_once('=') {
-        Some((label, _)) if is_label(label) => label.len() + 1,
-        Some(_) | None => 0,
-    };
-    (begin < name.len()).then_some(begin)
-}
-
-/// Whether the text before a `=` names a variable or a setting.
-fn is_label(text: &str) -> bool {
-    let lower = text.to_ascii_lowercase();
-    text == text.to_ascii_uppercase() || lower.contains("key") || lower.contains("secret")
-}
-
-/// The parse error of the first word that looks like a key.
-fn malformed_key_error<K: std::str::FromStr<Err = KeyError>>(words: &[String]) -> PastedKeyError {
-    let mut keys = words.iter().filter_map(|word| word.get(key_start(word)?..));
-    let error = keys.next().and_then(|key| key.parse::<K>().err());
-    error.map_or(PastedKeyError::Missing, PastedKeyError::Malformed)
-}
-
-/// Returns all distinct values that `parse` accepts. Each candidate starts at a word's `start_of` offset, and is
-/// extended with the following words, since it may have been wrapped.
-fn find_values<T: PartialEq>(
-    words: &[String],
-    start_of: impl Fn(&str) -> Option<usize>,
-    parse: impl Fn(&str) -> Option<T>,
-) -> Vec<T> {
+/// Returns all distinct tickets. Each candidate is extended with the following words, since it may have been wrapped.
+fn find_tickets(words: &[String]) -> Vec<String> {
     let mut found = Vec::new();
     for (at, word) in words.iter().enumerate() {
-        let Some(begin) = start_of(word) else {
+        let Some(beginning) = from_ticket_prefix(word) else {
             continue;
         };
-        let mut candidate = word[begin..].to_owned();
-        let value = parse(&candidate).or_else(|| {
-            words[at + 1..].iter().take(PARTS_MAX).find_map(|part| {
+        let mut candidate = beginning.to_owned();
+        let is_ticket = ticket_cluster(&candidate).is_ok()
+            || words[at + 1..].iter().take(PARTS_MAX).any(|part| {
                 candidate.push_str(part);
-                parse(&candidate)
-            })
-        });
-        found.extend(value.filter(|value| !found.contains(value)));
+                ticket_cluster(&candidate).is_ok()
+            });
+        if is_ticket && !found.contains(&candidate) {
+            found.push(candidate);
+        }
     }
     found
+}
+
+fn from_ticket_prefix(word: &str) -> Option<&str> {
+    word.get(word.find(TICKET_PREFIX)?..)
 }
 
 /// Splits text into words, dropping surrounding punctuation.
@@ -231,30 +156,20 @@ fn words(text: &str) -> Vec<String> {
     words.filter(|word| !word.is_empty()).collect()
 }
 
-/// Whether this is a whole JSON web token, or an admin token as a node makes it.
-fn is_token(text: &str) -> bool {
-    let is_admin = text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-    let decode = |part: &str| BASE64URL_NOPAD.decode(part.as_bytes()).ok();
-    let parts: Vec<&str> = text.split('.').collect();
-    let is_web_token = || match parts[..] {
-        [header, claims, signature] => {
-            let is_object = |part| decode(part).is_some_and(|json| json.starts_with(b"{"));
-            let len = decode(signature).map_or(0, |signature| signature.len());
-            is_object(header) && is_object(claims) && SIGNATURE_LENS.contains(&len)
-        }
-        _ => false,
-    };
-    is_admin || is_web_token()
+/// Zero-width characters: word-break hints and byte order marks.
+fn is_invisible(c: char) -> bool {
+    matches!(
+        c,
+        '\u{AD}' | '\u{200B}'..='\u{200F}' | '\u{2060}' | '\u{FEFF}'
+    )
 }
 
-/// Delimiters, which never occur in a ticket, key or token.
+/// Delimiters, which never occur in a ticket.
 const DELIMITERS: &str = "\"'`<>(){}[]|\\,;*“”„‘’«»";
 const SENTENCE_ENDS: [char; 4] = ['.', ':', '!', '?'];
 const TICKET_PREFIX: &str = "attic1";
 /// Maximum lines joined into one word; a ticket is at most 8 KiB.
 const PARTS_MAX: usize = 256;
-/// Bytes of a signature: HMAC, Ed25519 and ECDSA, and RSA.
-const SIGNATURE_LENS: [usize; 7] = [32, 48, 64, 96, 256, 384, 512];
 const LEN_MAX: u64 = 1 << 20;
 
 #[cfg(test)]
@@ -274,40 +189,30 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_found_however_it_was_saved() {
+    fn a_key_must_stand_alone() {
         let secret = SecretKey::generate("cache.example-1", [7; 32]).unwrap();
         let text = secret.to_text();
-        let public = secret.public().to_string();
+        let read = |text: &str| secret_key(text).map(|key| key.to_text());
+        assert_eq!(read(&format!(" {text}\r\n\r\n")).as_ref(), Ok(&text));
+        assert_eq!(public_key(&text), Ok(secret.public()));
+        assert_eq!(
+            read(&secret.public().to_string()),
+            Err(PastedKeyError::Public("cache.example-1".to_owned()))
+        );
         for saved in [
-            format!("{text}\r\n\r\n"),
             format!("\"{text}\","),
             format!("SIGNING_KEY={text}"),
             format!("secret-key = '{text}'"),
-            format!("{{\"key\":\"{text}\"}}"),
-            format!("the key:\n\u{200b}{text}\n"),
-            format!("> {}", wrapped(&text, 40, "\n> ")),
+            format!("my {text}"),
+            format!("\u{200b}{text}"),
+            wrapped(&text, 40, "\n"),
             format!("{text}\n{text}"),
+            "-----BEGIN KEY-----".to_owned(),
         ] {
-            assert_eq!(secret_key(&saved).as_ref(), Ok(&text), "{saved}");
-            assert_eq!(public_key(&saved), Ok(secret.public()), "{saved}");
+            let error = read(&saved).unwrap_err().to_string();
+            assert!(error.contains("expected only name:base64"), "{error}");
+            assert!(public_key(&saved).is_err(), "{saved}");
         }
-        let other = SecretKey::generate("b", [8; 32]).unwrap().to_text();
-        let refused = secret_key(&format!("{text} {other}"));
-        assert_eq!(refused, Err(PastedKeyError::Several(2)));
-        let refused = secret_key(&format!("trusted-public-keys = {public}"));
-        assert_eq!(
-            refused,
-            Err(PastedKeyError::Public("cache.example-1".to_owned()))
-        );
-        assert_eq!(
-            secret_key("-----BEGIN KEY-----"),
-            Err(PastedKeyError::Missing)
-        );
-        let refused = secret_key("a:AAAA");
-        assert!(
-            matches!(refused, Err(PastedKeyError::Malformed(_))),
-            "{refused:?}"
-        );
     }
 
     const TICKET: &str = "attic1aea2aj6bypxcdqlilz2sbdo3nnvs6jt427e5iromdekgvzfoj7tf2dx4zudfeflzorz5e52omjouly\
@@ -337,54 +242,22 @@ mod tests {
     }
 
     #[test]
-    fn a_token_is_found_however_it_was_saved() {
-        let part = |text: &str| BASE64URL_NOPAD.encode(text.as_bytes());
-        let signature = BASE64URL_NOPAD.encode(&[5; 32]);
-        let web = format!("{}.{}.{signature}", part("{\"alg\":1}"), part("{}"));
-        for expected in [&web, &"5a".repeat(32)] {
-            for saved in [
-                format!("{expected}\n"),
-                format!("Bearer {expected}"),
-                format!("export ATTIC_NODE_TOKEN=\"{expected}\""),
-                format!("machine cache.example login x password {expected}"),
-                format!("{{\"token\":\"{expected}\",\"id\":\"57b6\"}}"),
-                wrapped(expected, 20, "\r\n"),
-            ] {
-                assert_eq!(token(&saved), *expected, "{saved}");
-            }
+    fn a_token_must_stand_alone() {
+        assert_eq!(token(" a.b-c_d==\r\n"), Ok("a.b-c_d=="));
+        for saved in ["Bearer a", "TOKEN=a", "\"a\"", "a\nb", "\u{200b}a"] {
+            assert_eq!(token(saved), Err(PastedTokenError), "{saved}");
         }
-        assert_eq!(token(" of my own\n"), "of my own");
-    }
-
-    #[test]
-    fn lines_strips_quotes_commas_and_comments() {
-        let list = "# built\r\n/nix/store/a\r\n\r\n \"/nix/store/b\",\n'/nix/store/c d'\u{a0}\0e";
-        let expected = ["/nix/store/a", "/nix/store/b", "/nix/store/c d", "e"];
-        assert_eq!(lines(list).collect::<Vec<_>>(), expected);
     }
 
     proptest! {
         #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
 
         #[test]
-        fn a_key_alone_keeps_any_name(name in "[a-z][!-9;-~]{0,20}", seed: [u8; 32], end in "(\r?\n)?") {
-            prop_assume!(!name.split_once('=').is_some_and(|(label, _)| is_label(label)));
+        fn a_key_keeps_its_name(name in "[!-9;<>-~]{1,20}", seed: [u8; 32], end in "(\r?\n)?") {
             let key = SecretKey::generate(&name, seed).unwrap();
             let text = key.to_text() + &end;
-            prop_assert_eq!(secret_key(&text), Ok(key.to_text()));
+            prop_assert_eq!(secret_key(&text).map(|read| read.to_text()), Ok(key.to_text()));
             prop_assert_eq!(public_key(&key.public().to_string()), Ok(key.public()));
-            prop_assert!(!has_text_before(&name, &text));
-        }
-
-        #[test]
-        fn a_name_is_kept_or_the_change_is_noticed(name in "[a-z][ -9;-~]{0,20}", seed: [u8; 32], quote in "[\"'`]?") {
-            let digits = SecretKey::generate("x", seed).unwrap().to_text().split_off(2);
-            let text = format!("{quote}{name}:{digits}{quote}");
-            if let Ok(found) = secret_key(&text) {
-                let (found_name, found_digits) = found.split_once(':').unwrap();
-                prop_assert_eq!(found_digits, digits);
-                prop_assert!(found_name == name || has_text_before(found_name, &text));
-            }
         }
 
         #[test]
@@ -401,7 +274,6 @@ mod tests {
         #[test]
         fn no_text_makes_up_a_secret(text in ".{0,80}") {
             prop_assert!(secret_key(&text).is_err());
-            prop_assert_eq!(token(&text), text.trim());
             prop_assert_eq!(cluster_key(&text), text.trim());
             prop_assert!(ticket_cluster(&ticket(&text).unwrap()).is_err());
         }

@@ -3,7 +3,6 @@
 use std::env;
 use std::time::Duration;
 
-use attic_node_core::config::pasted_secrets;
 use attic_node_core::sys::tls::client_config;
 use reqwest::Url;
 use serde::Deserialize;
@@ -23,7 +22,7 @@ pub(super) async fn renew_token(ui: &Ui, job: &CiJob) -> Result<()> {
     let Some(audience) = &job.audience else {
         return Ok(());
     };
-    let identity = pasted_secrets::token(&identity_token(audience).await?);
+    let identity = secret::token(&identity_token(audience).await?, "read identity token")?;
     let anonymous = GlobalArgs {
         token_file: None,
         ..job.global_args()

@@ -6,7 +6,6 @@ use std::io::{self, Read};
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
-use attic_node_core::config::pasted_secrets;
 use attic_node_core::sys::text::decode;
 use attic_store::StorePath;
 use tokio::task::spawn_blocking;
@@ -191,7 +190,7 @@ fn read_lines() -> Result<Vec<PathBuf>> {
             .filter(|line| !line.is_empty());
         return Ok(lines.map(|line| OsStr::from_bytes(line).into()).collect());
     };
-    let paths = pasted_secrets::lines(&text).flat_map(|line| {
+    let paths = text.lines().map(str::trim).flat_map(|line| {
         let are_many = line.split_whitespace().all(|word| word.starts_with('/'));
         let words = line.split_whitespace().filter(move |_| are_many);
         words.chain((!are_many).then_some(line))

@@ -197,14 +197,7 @@ fn apply_cache(services: &Services, declared: &CacheConfig) -> Result<(), String
 
 fn read_key(file: &Path) -> Result<SecretKey, String> {
     let text = read_secret(file).map_err(|error| chain(&error))?;
-    // The file may contain other text around the key, as when the key was pasted from a command's output.
-    let key = pasted_secrets::secret_key(&text).and_then(|key| Ok(key.parse::<SecretKey>()?));
-    let key = key.map_err(|error| format!("{}: {error}", file.display()))?;
-    if pasted_secrets::has_text_before(key.name(), &text) {
-        let file = file.display();
-        tracing::warn!(%file, name = key.name(), "the text before the name of a key is left out");
-    }
-    Ok(key)
+    pasted_secrets::secret_key(&text).map_err(|error| format!("{}: {error}", file.display()))
 }
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
