@@ -82,6 +82,8 @@ impl Context {
                 service::CONFIG
             )));
         }
+        // Otherwise the default data directory would be taken for the one that the file names.
+        service::read_config()?;
         Ok(self.service())
     }
 

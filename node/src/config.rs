@@ -482,7 +482,6 @@ fn find_exclude_error(table: &SettingsTable, patterns: &[String]) -> Option<Conf
 
 /// Parses section `[s3]`. Without a bucket it returns `None`, but still checks all keys except the two durations.
 fn parse_bucket(table: &SettingsTable) -> Result<Option<S3Config>, ConfigError> {
-    let table = &table.with_unquoted("s3.");
     if !table.set.contains_key("s3.bucket") {
         let mut rest = table.clone();
         rest.set.remove("s3.grace");

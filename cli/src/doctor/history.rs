@@ -66,13 +66,14 @@ pub(super) fn pushed_here_first(path: &StorePath) -> Problem {
     )
 }
 
-/// `expired` is `None` if the node is too old to tell expiry from removal.
-pub(super) fn removed_problem(what: &str, expired: Option<bool>) -> Problem {
-    let push = "Push it again, unless it was removed for a reason.";
-    let (cause, hint) = match expired {
-        Some(true) => ("it has expired", "Push it again. Pin it to prevent this."),
-        Some(false) => ("somebody has removed it", push),
-        None => ("it is gone", push),
+pub(super) fn removed_problem(what: &str, is_expired: bool) -> Problem {
+    let (cause, hint) = if is_expired {
+        ("it has expired", "Push it again. Pin it to prevent this.")
+    } else {
+        (
+            "somebody has removed it",
+            "Push it again, unless it was removed for a reason.",
+        )
     };
     Error.of(format!("The cache had {what}, but {cause}"), "", hint)
 }

@@ -768,8 +768,8 @@ fn causes(what: &str, diagnoses: &[PathDiagnosis]) -> Vec<Problem> {
                 .miss
                 .and_then(|reason| lookup_problem(what, reason)),
         );
-        if diagnosis.removed {
-            found.push(history::removed_problem(what, diagnosis.expired));
+        if let Some(is_expired) = diagnosis.expired {
+            found.push(history::removed_problem(what, is_expired));
         }
         found.retain(|problem| !problems.contains(problem));
         problems.extend(found);

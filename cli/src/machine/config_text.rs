@@ -5,7 +5,7 @@ use toml_edit::{DocumentMut, Item};
 
 /// The value of `data-dir`, whatever mistakes other lines have.
 pub(super) fn data_dir(text: &str) -> Option<String> {
-    text.lines().find_map(|line| {
+    text.split(['\n', '\r']).find_map(|line| {
         let table: Table = line.parse().ok()?;
         Some(table.get("data-dir")?.as_str()?.to_owned())
     })

@@ -54,7 +54,7 @@ impl Default for DataDirState {
 impl DataDirState {
     pub(super) fn gather() -> Self {
         let moved_to = moved_to();
-        let config = fs::read_to_string(CONFIG).unwrap_or_default();
+        let config = service::read_config().unwrap_or_default();
         let (named_files, other_files): (Vec<_>, Vec<_>) = config_text::strings(&config)
             .iter()
             .filter_map(|text| service::configured_path(text))

@@ -1,11 +1,9 @@
 //! Reconstructs the options of `install` that a machine was set up with, so that it can be set up again after a purge.
 
-use std::fs;
-
 use attic_node_core::api::sharing::{ShareState, StoreOfferStatus};
 
 use crate::machine::config_text::{self, COPIES, SIZE_CAP};
-use crate::machine::service::CONFIG;
+use crate::machine::service::read_config;
 use crate::machine::setup::MachineSetup;
 
 /// Returns at least one option. `sharing` is `None` if the node does not run.
@@ -15,7 +13,7 @@ pub(crate) fn install_options(
 ) -> Vec<String> {
     let mut options = Vec::new();
     let mut filter = setup.push_filter.clone();
-    let config = fs::read_to_string(CONFIG).unwrap_or_default();
+    let config = read_config().unwrap_or_default();
     filter.add_names(config_text::excluded_names(&config));
     options.extend(setup.pusher.as_ref().map(|cache| format!("--push={cache}")));
     options.extend(filter.to_words());

@@ -1,7 +1,7 @@
 //! The paths and accounts of the service, and whether `install`, the Debian package or the module set it up.
 
 use std::fs;
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
@@ -80,10 +80,20 @@ pub(crate) fn missing_include() -> Option<String> {
     is_missing.then(|| conf.command(&format!("!include {MODULE_LINES}")))
 }
 
+/// The text of the service's configuration, which is empty if there is none.
+///
+/// **Errors**: if it is not text. [`Context::for_service`](crate::context::Context::for_service) checks that before a
+/// command changes the service, so other callers may ignore it.
+pub(crate) fn read_config() -> Result<String> {
+    let bytes = fs::read(CONFIG).unwrap_or_default();
+    decode(&bytes)
+        .map_err(io::Error::other)
+        .map_err(CliError::file("read", CONFIG))
+}
+
 /// The data directory that the service's configuration names, or else the one that it used last.
 pub(crate) fn data_dir() -> PathBuf {
-    let bytes = fs::read(CONFIG).unwrap_or_default();
-    let named = config_text::data_dir(&decode(&bytes).unwrap_or_default());
+    let named = config_text::data_dir(&read_config().unwrap_or_default());
     if let Some(dir) = named.and_then(|dir| configured_path(&dir)) {
         return dir;
     }

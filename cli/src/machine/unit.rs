@@ -11,7 +11,7 @@ use crate::machine::changes::output_of;
 use crate::machine::config_text::excluded_names;
 use crate::machine::data::DataDirState;
 use crate::machine::hook::{self, ForeignHook};
-use crate::machine::service::{CONFIG, COPIED_PROGRAM, PACKAGED_PROGRAM};
+use crate::machine::service::{COPIED_PROGRAM, PACKAGED_PROGRAM, read_config};
 use crate::machine::service_manager::ServiceManager;
 use crate::nix::settings::NixSettings;
 use crate::path_filter::FilterArgs;
@@ -159,7 +159,7 @@ pub(crate) fn pusher_cache() -> Option<CacheName> {
 /// The paths that the service does not push.
 pub(crate) fn push_filter() -> FilterArgs {
     let mut filter = filter_in(&read_pusher().unwrap_or_default());
-    let config = fs::read_to_string(CONFIG).unwrap_or_default();
+    let config = read_config().unwrap_or_default();
     filter.add_names(excluded_names(&config));
     filter
 }

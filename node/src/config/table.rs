@@ -5,7 +5,6 @@ use std::path::{Path, PathBuf};
 
 use crate::config::error::{ConfigError, SettingOrigin};
 use crate::config::value::{self, ParseResult, UnixSocketSetting};
-use crate::sys::text::unquote;
 
 pub(super) const ENV_PREFIX: &str = "ATTIC_NODE_";
 
@@ -99,19 +98,6 @@ impl SettingsTable {
             name,
             text,
         }
-    }
-
-    /// Returns a copy without quotes around the values of keys with this `prefix`. Docker's `--env-file` keeps them.
-    pub(super) fn with_unquoted(&self, prefix: &str) -> Self {
-        let mut table = self.clone();
-        for (name, (setting, _)) in &mut table.set {
-            if name.starts_with(prefix)
-                && let RawSetting::Text(text) = setting
-            {
-                *text = unquote(text);
-            }
-        }
-        table
     }
 
     pub(super) fn bad_value(&self, name: &str, value: &str, expected: &str) -> ConfigError {

@@ -519,15 +519,15 @@ fn a_pattern_that_matches_no_name_is_an_error_and_excludes_everything() {
 }
 
 #[test]
-fn the_settings_of_a_bucket_are_read_as_an_env_file_passes_them_on() {
+fn the_settings_of_a_bucket_are_trimmed_and_refused_in_quotes() {
     let env = [
-        ("ATTIC_NODE_S3_BUCKET", "\u{feff}\"nix-cache\"\r"),
-        ("ATTIC_NODE_S3_ENDPOINT", "'http://h:3900/' "),
-        ("ATTIC_NODE_S3_REGION", "“garage”"),
-        ("ATTIC_NODE_S3_PREFIX", "\"\""),
-        ("ATTIC_NODE_S3_PATH_STYLE", "\"true\""),
-        ("ATTIC_NODE_S3_ACCESS_KEY_ID_FILE", "\"/id\"\r"),
-        ("ATTIC_NODE_S3_SECRET_ACCESS_KEY_FILE", "/secret\u{200b}"),
+        ("ATTIC_NODE_S3_BUCKET", "nix-cache\r"),
+        ("ATTIC_NODE_S3_ENDPOINT", "http://h:3900/ "),
+        ("ATTIC_NODE_S3_REGION", "garage\r"),
+        ("ATTIC_NODE_S3_PREFIX", "\r"),
+        ("ATTIC_NODE_S3_PATH_STYLE", "true\r"),
+        ("ATTIC_NODE_S3_ACCESS_KEY_ID_FILE", "/id\r"),
+        ("ATTIC_NODE_S3_SECRET_ACCESS_KEY_FILE", "/secret"),
     ];
     let s3 = load("", &env).unwrap().s3.unwrap();
     assert_eq!(
@@ -539,6 +539,10 @@ fn the_settings_of_a_bucket_are_read_as_an_env_file_passes_them_on() {
     assert_eq!(s3.key_files, Some(("/id".into(), "/secret".into())));
 
     for (name, value) in [
+        ("ATTIC_NODE_S3_BUCKET", "\"nix-cache\""),
+        ("ATTIC_NODE_S3_PREFIX", "\"\""),
+        ("ATTIC_NODE_S3_ENDPOINT", "'http://h:3900/'"),
+        ("ATTIC_NODE_S3_REGION", "“garage”"),
         ("ATTIC_NODE_S3_REGION", "eu\nwest"),
         ("ATTIC_NODE_S3_ENDPOINT", "http://h:3900\\"),
     ] {

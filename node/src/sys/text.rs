@@ -1,8 +1,8 @@
 //! Decodes text files as editors save them. All file-to-text conversion happens here.
 
-use std::fmt::{self, Display, Formatter};
 use std::io::{self, Read};
 
+use encoding_rs::UTF_8;
 use thiserror::Error;
 
 /// Reads text of at most `len_max` bytes.
@@ -17,41 +17,16 @@ pub fn read(source: impl Read, len_max: u64) -> io::Result<String> {
     }
 }
 
-/// Decodes UTF-8, or the UTF-16 that Windows programs write. Strips a byte order mark, and converts
-/// CR-only line endings to LF.
+/// Decodes UTF-8, or the UTF-16 that a byte order mark announces. The mark is stripped.
 pub fn decode(bytes: &[u8]) -> Result<String, TextDecodeError> {
-    let text = match *bytes {
-        [0xFF, 0xFE, ..] => utf16(&bytes[2..], u16::from_le_bytes)?,
-        [0xFE, 0xFF, ..] => utf16(&bytes[2..], u16::from_be_bytes)?,
-        // Without a byte order mark, UTF-16 shows in its first character: ASCII is one byte and a zero.
-        [1..=0xFF, 0, ..] => utf16(bytes, u16::from_le_bytes)?,
-        [0, 1..=0xFF, ..] => utf16(bytes, u16::from_be_bytes)?,
-        _ => utf8(bytes)?,
-    };
-    if text.contains('\r') && !text.contains('\n') {
-        Ok(text.replace('\r', "\n"))
-    } else {
-        Ok(text)
+    let (text, _, is_malformed) = UTF_8.decode(bytes);
+    // UTF-16 without a mark would pass for UTF-8, with a zero byte beside each letter.
+    if is_malformed || matches!(bytes, [1..=0xFF, 0, ..] | [0, 1..=0xFF, ..]) {
+        let before = text.chars().take_while(|c| !matches!(c, '\u{FFFD}' | '\0'));
+        let line = 1 + before.filter(|c| *c == '\n').count();
+        return Err(TextDecodeError { line });
     }
-}
-
-/// Removes invisible characters from a value, and the white space and quotes around it. Docker's `--env-file` and some
-/// secret stores pass quotes and line ends on.
-pub(crate) fn unquote(text: &str) -> String {
-    let visible = text.replace(is_invisible, "");
-    let value = visible.trim();
-    let unquoted = QUOTES
-        .into_iter()
-        .find_map(|(open, close)| value.strip_prefix(open)?.strip_suffix(close));
-    unquoted.unwrap_or(value).trim().to_owned()
-}
-
-/// Zero-width characters: word-break hints and byte order marks.
-pub(crate) fn is_invisible(c: char) -> bool {
-    matches!(
-        c,
-        '\u{AD}' | '\u{200B}'..='\u{200F}' | '\u{2060}' | '\u{FEFF}'
-    )
+    Ok(text.into_owned())
 }
 
 /// An error message if the TOML line around `offset` has non-ASCII white space, as text copied from a web page does.
@@ -67,59 +42,13 @@ pub fn invisible_space_hint(text: &str, offset: usize) -> Option<&'static str> {
         )
 }
 
-fn utf8(bytes: &[u8]) -> Result<String, TextDecodeError> {
-    let text = std::str::from_utf8(bytes).map_err(|error| {
-        let before = &bytes[..error.valid_up_to()];
-        let line = before.split(|byte| *byte == b'\n').count();
-        TextDecodeError {
-            line,
-            is_binary: bytes.contains(&0),
-        }
-    })?;
-    Ok(text.strip_prefix('\u{FEFF}').unwrap_or(text).to_owned())
-}
-
-fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, TextDecodeError> {
-    let (pairs, rest) = bytes.as_chunks();
-    let mut text = String::with_capacity(bytes.len());
-    let units = pairs.iter().map(|pair| unit(*pair));
-    for character in char::decode_utf16(units).chain(rest.iter().map(|_| Ok('\u{FFFD}'))) {
-        match character {
-            Ok(character) if character != '\u{FFFD}' => text.push(character),
-            _ => {
-                let line = 1 + text.matches('\n').count();
-                return Err(TextDecodeError {
-                    line,
-                    is_binary: false,
-                });
-            }
-        }
-    }
-    Ok(text)
-}
-
 /// A file that should be text is something else.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
+#[error("line {line} is not UTF-8; save the file as UTF-8, or convert a key from DER to PEM")]
 pub struct TextDecodeError {
     /// The first line that is wrong, counted from 1.
     pub line: usize,
-    is_binary: bool,
 }
-
-impl Display for TextDecodeError {
-    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        if self.is_binary {
-            return f.write_str("the file is binary, not text; convert a key from DER to PEM");
-        }
-        let line = self.line;
-        write!(
-            f,
-            "line {line} is neither UTF-8 nor UTF-16; save the file as UTF-8"
-        )
-    }
-}
-
-const QUOTES: [(char, char); 4] = [('"', '"'), ('\'', '\''), ('“', '”'), ('‘', '’')];
 
 #[cfg(test)]
 mod tests {
@@ -135,9 +64,6 @@ mod tests {
             [b"\xEF\xBB\xBF", text.as_bytes()].concat(),
             [b"\xFF\xFE", &le[..]].concat(),
             [b"\xFE\xFF", &be[..]].concat(),
-            le.clone(),
-            be.clone(),
-            text.replace('\n', "\r").into_bytes(),
         ] {
             assert_eq!(decode(&bytes).as_deref(), Ok(text), "{bytes:?}");
         }
@@ -161,9 +87,9 @@ mod tests {
     }
 
     #[test]
-    fn a_binary_file_is_not_told_to_be_saved_as_utf8() {
-        let message = |bytes: &[u8]| decode(bytes).unwrap_err().to_string();
-        assert!(message(b"\x30\x82\x04\xA4\x02\x01\0").contains("from DER to PEM"));
-        assert!(message(b"Z\xFCrich").ends_with("save the file as UTF-8"));
+    fn utf16_without_a_byte_order_mark_is_refused() {
+        for bytes in [b"a\0\n\0", b"\0a\0\n"] {
+            assert_eq!(decode(bytes), Err(TextDecodeError { line: 1 }));
+        }
     }
 }
