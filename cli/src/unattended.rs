@@ -12,5 +12,5 @@ pub(crate) mod pusher;
 pub(crate) mod run; // The files of a run, and its last pushes.
 pub(crate) mod runner; // Identifies a CI job from its environment variables.
 pub(crate) mod unhooked; // Finds the builds that the hook has missed.
-pub(crate) mod watch;
+mod watch;
 pub(crate) mod worker;

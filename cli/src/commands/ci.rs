@@ -2,8 +2,6 @@
 //!
 //! They need no service manager, as jobs often run in containers: a job's state is in files in a [`JobDir`].
 
-use std::time::Duration;
-
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
@@ -11,6 +9,7 @@ use crate::args::unattended::CiCommand;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::chain;
+use crate::nix::built::SEARCH_INTERVAL;
 use crate::sending::new_observer;
 use crate::signals::StopSignals;
 use crate::ui::Ui;
@@ -80,5 +79,3 @@ async fn queue_unhooked(ui: &Ui, unhooked: MissedBuildFinder) {
         ui.warn(chain(&error));
     }
 }
-
-const SEARCH_INTERVAL: Duration = Duration::from_secs(1);

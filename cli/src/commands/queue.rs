@@ -92,12 +92,7 @@ async fn push_last(
     {
         return Ok(());
     }
-    let retry = FlushRetryPolicy {
-        waits_for_node: false,
-        outage_max: Duration::ZERO,
-        retries_since: 0,
-    };
-    push_queued(&context.ui, queue, pusher, retry).await?;
+    push_queued(&context.ui, queue, pusher, FlushRetryPolicy::LAST_ATTEMPT).await?;
     Ok(())
 }
 

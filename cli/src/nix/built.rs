@@ -1,8 +1,9 @@
-//! Queries Nix's database for the paths that were built after a [`StoreMark`]. CI jobs and `exec` thus also find builds
-//! that no post-build-hook has reported. All functions block.
+//! Queries Nix's database for the paths that were added after a [`StoreMark`]. CI jobs and `exec` thus also find builds
+//! that no post-build-hook has reported, and `watch-store` finds all new paths. All functions block.
 //!
 //! **Source**: `schema.sql` of Nix, whose ids only grow, and `registerOutputs`, which marks local builds as `ultimate`.
 
+use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, TryLockError};
 use std::thread::sleep;
@@ -42,6 +43,14 @@ impl StoreMark {
 /// Built paths, each with its derivation.
 pub(crate) type BuiltPaths = BTreeMap<StorePath, Option<StorePath>>;
 
+/// Some of the paths that have become valid since a mark.
+pub(crate) struct NewPathPage {
+    pub(crate) paths: Vec<StorePath>,
+    /// The mark from which the search goes on.
+    pub(crate) end: StoreMark,
+    pub(crate) has_more: bool,
+}
+
 impl LocalStore {
     pub(crate) fn mark(&self) -> Result<StoreMark, NixError> {
         let now = UNIX_EPOCH.elapsed().unwrap_or_default();
@@ -51,6 +60,35 @@ impl LocalStore {
             id: id.unwrap_or(0),
             time: now.as_secs(),
             nanos: now.subsec_nanos(),
+        })
+    }
+
+    /// The first of the paths that have become valid since `mark`, whether built, fetched or added.
+    pub(crate) fn valid_since(&self, mark: StoreMark) -> Result<NewPathPage, NixError> {
+        let mut end = self.mark()?;
+        let has_more = end.id - mark.id > PAGE_IDS;
+        if has_more {
+            end = StoreMark {
+                id: mark.id + PAGE_IDS,
+                ..mark
+            };
+        }
+        let paths = match end.id.cmp(&mark.id) {
+            Ordering::Equal => Vec::new(),
+            Ordering::Greater => {
+                let query = "SELECT path FROM ValidPaths WHERE id > ?1 AND id <= ?2";
+                self.select_paths(query, [mark.id, end.id])?
+            }
+            // The database was replaced, so its ids do not tell which paths are new.
+            Ordering::Less => {
+                let query = "SELECT path FROM ValidPaths WHERE registrationTime >= ?1 AND id <= ?2";
+                self.select_paths(query, [mark.time.cast_signed(), end.id])?
+            }
+        };
+        Ok(NewPathPage {
+            paths,
+            end,
+            has_more,
         })
     }
 
@@ -204,5 +242,72 @@ fn base_name(path: &str) -> &str {
     path.rsplit('/').next().unwrap_or(path)
 }
 
+/// How often a running command looks for new paths.
+pub(crate) const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
+/// The ids that a [`NewPathPage`] spans at most, which bounds its memory.
+const PAGE_IDS: i64 = 10_000;
 const ATTEMPTS_MAX: u32 = 5;
 const RECENT_PATHS: i64 = 4096;
+
+#[cfg(test)]
+mod tests {
+    use tempfile::TempDir;
+
+    use super::*;
+    use crate::fixtures::path;
+
+    fn empty_store() -> (TempDir, LocalStore, Connection) {
+        let root = tempfile::tempdir().unwrap();
+        let store = LocalStore::named(root.path()).unwrap();
+        fs::create_dir_all(store.state_dir.join("db")).unwrap();
+        let database = Connection::open(store.state_dir.join("db/db.sqlite")).unwrap();
+        let schema = "CREATE TABLE ValidPaths (id INTEGER PRIMARY KEY AUTOINCREMENT, path, registrationTime)";
+        database.execute_batch(schema).unwrap();
+        (root, store, database)
+    }
+
+    /// Adds the path whose number is `id`.
+    fn register(database: &Connection, id: i64, time: u64) {
+        let full = format!("/nix/store/{}", path(id.cast_unsigned()));
+        let row = (id, full, time.cast_signed());
+        let insert = "INSERT INTO ValidPaths VALUES (?1, ?2, ?3)";
+        database.execute(insert, row).unwrap();
+    }
+
+    #[test]
+    fn each_new_path_is_in_exactly_one_page() {
+        let (_root, store, database) = empty_store();
+        register(&database, 1, 0);
+        let mut mark = store.mark().unwrap();
+        for id in [2, 10_001, 10_002, 30_002] {
+            register(&database, id, 0);
+        }
+        for (paths, has_more) in [
+            (vec![path(2), path(10_001)], true),
+            (vec![path(10_002)], true),
+            (vec![], true),
+            (vec![path(30_002)], false),
+            (vec![], false),
+        ] {
+            let page = store.valid_since(mark).unwrap();
+            assert_eq!((page.paths, page.has_more), (paths, has_more));
+            mark = page.end;
+        }
+    }
+
+    #[test]
+    fn new_paths_of_a_replaced_database_are_found_by_their_time() {
+        let (_root, store, database) = empty_store();
+        let mark = StoreMark {
+            id: 100,
+            time: 1000,
+            nanos: 0,
+        };
+        register(&database, 1, 999);
+        register(&database, 2, 1000);
+        let page = store.valid_since(mark).unwrap();
+        assert_eq!(page.paths, [path(2)]);
+        register(&database, 3, 0);
+        assert_eq!(store.valid_since(page.end).unwrap().paths, [path(3)]);
+    }
+}

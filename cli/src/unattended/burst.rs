@@ -1,14 +1,12 @@
 //! Gathers builds that end in quick succession, so that they share one push. A push makes several requests and syncs
-//! several files, which costs more than a tiny build. Nix's post-build-hook reports each build by appending it to the
-//! file `incoming` of the push queue, whose directory is watched here.
+//! several files, which costs more than a tiny build.
 
 use std::io;
 use std::time::Duration;
 
 use tokio::time::{Instant, timeout};
 
-use crate::queue::INCOMING_FILE;
-use crate::unattended::watch::DirWatch;
+use crate::unattended::watch::QueueWatch;
 
 /// Tracks when the first build was queued since the current push began.
 #[derive(Default)]
@@ -18,9 +16,9 @@ pub(super) struct BuildDebouncer {
 
 impl BuildDebouncer {
     /// Records when the first build is queued. It runs during a push, and returns only if the watch fails. Cancel safe.
-    pub(super) async fn record_arrivals(&mut self, watch: &mut DirWatch) -> io::Error {
+    pub(super) async fn record_arrivals(&mut self, watch: &mut QueueWatch) -> io::Error {
         loop {
-            if let Err(error) = wait_for_incoming(watch).await {
+            if let Err(error) = watch.next().await {
                 return error;
             }
             self.began_at.get_or_insert_with(Instant::now);
@@ -29,30 +27,20 @@ impl BuildDebouncer {
 
     /// Waits until no more builds arrive, or the first has waited long enough. Returns false if none has arrived during
     /// the push or just after it.
-    pub(super) async fn gather(self, watch: &mut DirWatch) -> io::Result<bool> {
+    pub(super) async fn gather(self, watch: &mut QueueWatch) -> io::Result<bool> {
         if self.began_at.is_none() {
-            let Ok(taken) = timeout(BURST_GAP, wait_for_incoming(watch)).await else {
+            let Ok(taken) = timeout(BURST_GAP, watch.next()).await else {
                 return Ok(false);
             };
             taken?;
         }
         let began_at = self.began_at.unwrap_or_else(Instant::now);
         while began_at.elapsed() < GATHER_MAX
-            && let Ok(taken) = timeout(BURST_GAP, wait_for_incoming(watch)).await
+            && let Ok(taken) = timeout(BURST_GAP, watch.next()).await
         {
             taken?;
         }
         Ok(true)
-    }
-}
-
-/// Returns when a hook has queued paths, or may have because the watch has missed events. Cancel safe.
-pub(super) async fn wait_for_incoming(watch: &mut DirWatch) -> io::Result<()> {
-    loop {
-        let events = watch.next().await?;
-        if events.missed_since.is_some() || events.names.iter().any(|name| name == INCOMING_FILE) {
-            return Ok(());
-        }
     }
 }
 

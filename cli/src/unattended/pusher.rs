@@ -41,7 +41,7 @@ pub(crate) struct BatchPusher<'a> {
     observer: Arc<dyn PushObserver>,
     /// Collects the excluded paths, for a command that names them at its end.
     pub(crate) excluded: Option<PushQueue>,
-    pub(crate) batch_max: usize,
+    pub(super) batch_max: usize,
     /// How many builds have stayed on this machine because they may contain secrets.
     pub(crate) kept_builds: u64,
     /// Consecutive attempts that pushed nothing.

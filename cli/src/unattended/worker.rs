@@ -14,9 +14,9 @@ use crate::exit::{CliError, Result};
 use crate::queue::backlog::{Backlog, QueueBatch, QueueEntry};
 use crate::queue::{LockedQueue, PushQueue};
 use crate::ui::{Ui, unix_now};
-use crate::unattended::burst::{BuildDebouncer, wait_for_incoming};
+use crate::unattended::burst::BuildDebouncer;
 use crate::unattended::pusher::{BatchOutcome, BatchPusher, UnsentPaths};
-use crate::unattended::watch::{DirWatch, WatchedChangeKind};
+use crate::unattended::watch::QueueWatch;
 
 /// Pushes batches as paths are queued. Calls `before_push` while the paths of a batch still have their roots. Cancel
 /// safe: paths in flight stay queued.
@@ -27,7 +27,7 @@ pub(crate) async fn push_forever(
     before_push: impl AsyncFn(),
 ) -> Result<()> {
     let watch_failed = |error| CliError::file("watch", queue.dir())(error);
-    let mut watch = DirWatch::new(queue.dir(), WatchedChangeKind::Written).map_err(watch_failed)?;
+    let mut watch = QueueWatch::new(queue.dir()).map_err(watch_failed)?;
     let _worker_lock = queue.register_worker();
     loop {
         let mut burst = BuildDebouncer::default();
@@ -49,7 +49,7 @@ pub(crate) async fn push_forever(
             sleep(backoff).await;
         } else if !burst.gather(&mut watch).await.map_err(watch_failed)? {
             tokio::select! {
-                events = wait_for_incoming(&mut watch) => events.map_err(watch_failed)?,
+                queued = watch.next() => queued.map_err(watch_failed)?,
                 () = sleep(wait.unwrap_or(Duration::MAX)) => {}
             }
         }
@@ -94,6 +94,15 @@ pub(crate) struct FlushRetryPolicy {
     pub(crate) outage_max: Duration,
     /// Paths that were queued before this Unix time, by an earlier command, get a single attempt.
     pub(crate) retries_since: u64,
+}
+
+impl FlushRetryPolicy {
+    /// For a worker that is stopping: each path gets one attempt, and a node that is down gets no time.
+    pub(crate) const LAST_ATTEMPT: Self = Self {
+        waits_for_node: false,
+        outage_max: Duration::ZERO,
+        retries_since: 0,
+    };
 }
 
 /// The result of [`push_queued`]: how many paths it had, how many Nix had collected, and how many were left out.

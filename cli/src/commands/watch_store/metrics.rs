@@ -4,11 +4,10 @@
 //! unavailable while the node is down.
 
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use attic_store::atomic_file::{DEFAULT_MODE, replace_unsynced};
 use attic_store::cache_name::CacheName;
-use tokio::time::{Interval, MissedTickBehavior, interval};
 
 use crate::ui::Ui;
 
@@ -16,7 +15,7 @@ pub(super) struct MetricsFileWriter {
     file: PathBuf,
     cache: CacheName,
     ui: Ui,
-    tick: Interval,
+    due_at: Instant,
     failed: bool,
 }
 
@@ -30,22 +29,19 @@ pub(super) struct WatcherStatus {
 }
 
 impl MetricsFileWriter {
-    /// The first write is due immediately. Needs a runtime.
+    /// The first write is due immediately.
     pub(super) fn new(file: PathBuf, cache: CacheName, ui: Ui) -> Self {
-        let mut tick = interval(WRITE_INTERVAL);
-        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         Self {
             file,
             cache,
             ui,
-            tick,
+            due_at: Instant::now(),
             failed: false,
         }
     }
 
-    /// Waits until the next write is due. Cancel safe.
-    pub(super) async fn due(&mut self) {
-        self.tick.tick().await;
+    pub(super) fn is_due(&self) -> bool {
+        Instant::now() >= self.due_at
     }
 
     /// Writes the file. Consecutive failures warn only once, as a disk may be full for a while.
@@ -58,6 +54,7 @@ impl MetricsFileWriter {
             self.ui.warn(format_args!("write {file}: {error}"));
         }
         self.failed = written.is_err();
+        self.due_at = Instant::now() + WRITE_INTERVAL;
     }
 }
 

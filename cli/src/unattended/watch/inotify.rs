@@ -1,4 +1,4 @@
-//! Watches a directory with Linux's inotify, for written files or for the removal of Nix's lock files.
+//! Watches a push queue with Linux's inotify, for writes to its file of incoming records.
 
 use std::io;
 use std::mem::MaybeUninit;
@@ -9,67 +9,49 @@ use rustix::fs::inotify::{self, CreateFlags, ReadFlags, Reader, WatchFlags};
 use rustix::io::Errno;
 use tokio::io::unix::AsyncFd;
 
-use crate::ui::unix_now;
-use crate::unattended::watch::event::{WatchEvents, WatchedChangeKind};
+use crate::queue::INCOMING_FILE;
 
 #[derive(Debug)]
-pub(crate) struct InotifyWatch {
-    inotify: AsyncFd<OwnedFd>,
-    /// The last Unix time at which the kernel's event queue was seen empty. An overflow loses only later events.
-    quiet_at: u64,
-}
+pub(crate) struct InotifyWatch(AsyncFd<OwnedFd>);
 
 impl InotifyWatch {
     /// Watches `dir`. Needs a runtime.
     ///
     /// **Errors**: `dir` is unreadable, or an inotify limit is reached.
-    pub(super) fn new(dir: &Path, change: WatchedChangeKind) -> io::Result<Self> {
-        let flags = match change {
-            WatchedChangeKind::Written => WatchFlags::CLOSE_WRITE,
-            WatchedChangeKind::Unlocked => WatchFlags::DELETE,
-        };
+    pub(super) fn new(dir: &Path) -> io::Result<Self> {
         let inotify = inotify::init(CreateFlags::CLOEXEC | CreateFlags::NONBLOCK)?;
-        inotify::add_watch(&inotify, dir, flags | WatchFlags::ONLYDIR)?;
+        inotify::add_watch(&inotify, dir, WatchFlags::CLOSE_WRITE | WatchFlags::ONLYDIR)?;
         #[allow(
             deprecated,
             reason = "sound for a descriptor that is owned and never replaced; its successor is unsafe"
         )]
         let inotify = AsyncFd::new(inotify)?;
-        Ok(Self {
-            inotify,
-            quiet_at: unix_now(),
-        })
+        Ok(Self(inotify))
     }
 
-    /// Waits for events. Cancel safe: no event is lost.
+    /// Waits for a write, or for an overflow, which may hide one. Cancel safe.
     ///
     /// **Errors**: [`io::ErrorKind::NotFound`] when the directory is gone.
-    pub(super) async fn next(&mut self) -> io::Result<WatchEvents> {
+    pub(super) async fn next(&self) -> io::Result<()> {
         loop {
-            let mut ready = self.inotify.readable().await?;
-            match ready.try_io(|inotify| read(inotify.get_ref(), self.quiet_at)) {
-                Ok(events) => return events,
-                Err(_would_block) => self.quiet_at = unix_now(),
+            let mut ready = self.0.readable().await?;
+            if let Ok(may_be_written) = ready.try_io(|inotify| read(inotify.get_ref()))
+                && may_be_written?
+            {
+                return Ok(());
             }
-        }
-    }
-
-    /// Events that have happened already, if any. Never waits.
-    pub(super) fn try_next(&mut self) -> io::Result<Option<WatchEvents>> {
-        match read(self.inotify.get_ref(), self.quiet_at) {
-            Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(None),
-            events => events.map(Some),
         }
     }
 }
 
-/// Reads one buffer of events. The event `IGNORED` means that the watch has ended, because the directory is gone.
+/// Reads one buffer of events, and returns whether the file may have been written. The event `IGNORED` means that the
+/// watch has ended, because the directory is gone.
 ///
-/// **Errors**: [`io::ErrorKind::WouldBlock`] when there are none.
-fn read(inotify: &OwnedFd, quiet_at: u64) -> io::Result<WatchEvents> {
+/// **Errors**: [`io::ErrorKind::WouldBlock`] when there are no events.
+fn read(inotify: &OwnedFd) -> io::Result<bool> {
     let mut buffer = vec![MaybeUninit::uninit(); EVENTS_LEN];
     let mut reader = Reader::new(inotify, &mut buffer);
-    let mut events = WatchEvents::default();
+    let mut may_be_written = false;
     loop {
         let event = match reader.next() {
             Err(Errno::INTR) => continue,
@@ -78,13 +60,11 @@ fn read(inotify: &OwnedFd, quiet_at: u64) -> io::Result<WatchEvents> {
         if event.events().contains(ReadFlags::IGNORED) {
             return Err(io::ErrorKind::NotFound.into());
         }
-        if event.events().contains(ReadFlags::QUEUE_OVERFLOW) {
-            events.missed_since = Some(quiet_at);
-        }
         let name = event.file_name().and_then(|name| name.to_str().ok());
-        events.names.extend(name.map(str::to_owned));
+        may_be_written |=
+            name == Some(INCOMING_FILE) || event.events().contains(ReadFlags::QUEUE_OVERFLOW);
         if reader.is_buffer_empty() {
-            return Ok(events);
+            return Ok(may_be_written);
         }
     }
 }
@@ -99,21 +79,15 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn an_overflow_is_reported() {
+    async fn a_write_that_an_overflow_has_hidden_is_reported() {
         let dir = tempfile::tempdir().unwrap();
-        let unlock = |name: &str| {
-            fs::write(dir.path().join(name), "").unwrap();
-            fs::remove_file(dir.path().join(name)).unwrap();
-        };
-        let mut watch = InotifyWatch::new(dir.path(), WatchedChangeKind::Unlocked).unwrap();
-        unlock("first.lock");
-        let events = watch.next().await.unwrap();
-        assert_eq!(events.names, ["first.lock"]);
-        assert_eq!(events.missed_since, None);
+        let watch = InotifyWatch::new(dir.path()).unwrap();
         let limit = fs::read_to_string("/proc/sys/fs/inotify/max_queued_events").unwrap();
+        // The kernel merges equal events that follow each other, so two files take turns.
         for number in 0..limit.trim().parse::<u64>().unwrap() + 10 {
-            unlock(&format!("{number}.lock"));
+            fs::write(dir.path().join((number % 2).to_string()), "").unwrap();
         }
-        while watch.next().await.unwrap().missed_since.is_none() {}
+        fs::write(dir.path().join(INCOMING_FILE), "").unwrap();
+        watch.next().await.unwrap();
     }
 }

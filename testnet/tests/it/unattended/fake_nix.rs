@@ -7,16 +7,18 @@ use std::process::Command;
 
 use attic_store::{NarHash, StorePath, StorePathHash};
 use data_encoding::{BASE64, HEXLOWER};
+use rusqlite::Connection;
 use tempfile::TempDir;
 use testnet::nar::NarNode;
 
-/// A chroot store, and a `nix` and a `nix-store` that know its paths.
+/// A chroot store, and a `nix` and a `nix-store` that know its paths. Its database lists only their
+/// names, so that the program must run `nix` for the rest.
 pub(super) struct FakeNix(TempDir);
 
 impl FakeNix {
     pub(super) fn new() -> FakeNix {
         let dir = tempfile::tempdir().unwrap();
-        for name in ["bin", "info", "root/nix/store"] {
+        for name in ["bin", "info", "root/nix/store", "root/nix/var/nix/db"] {
             fs::create_dir_all(dir.path().join(name)).unwrap();
         }
         for name in ["nix", "nix-store"] {
@@ -24,7 +26,16 @@ impl FakeNix {
             fs::write(&program, SCRIPT).unwrap();
             fs::set_permissions(&program, Permissions::from_mode(0o755)).unwrap();
         }
-        FakeNix(dir)
+        let nix = FakeNix(dir);
+        let schema = "CREATE TABLE ValidPaths (id INTEGER PRIMARY KEY AUTOINCREMENT, path)";
+        nix.database().execute_batch(schema).unwrap();
+        nix
+    }
+
+    fn database(&self) -> Connection {
+        let database = Connection::open(self.root().join("nix/var/nix/db/db.sqlite")).unwrap();
+        database.execute_batch("PRAGMA synchronous = OFF").unwrap();
+        database
     }
 
     fn root(&self) -> PathBuf {
@@ -48,7 +59,7 @@ impl FakeNix {
         command
     }
 
-    /// Makes a path valid, as Nix does it: locked until the end.
+    /// Makes a path valid.
     pub(super) fn build(&self, number: u64) -> StorePath {
         self.build_with(number, &contents(number))
     }
@@ -67,8 +78,6 @@ impl FakeNix {
 
     fn build_with(&self, number: u64, on_disk: &str) -> StorePath {
         let path = numbered(number);
-        let lock = self.lock(&path);
-        fs::write(&lock, "").unwrap();
         fs::write(self.store().join(path.to_string()), on_disk).unwrap();
         let nar = NarNode::file(contents(number)).to_nar();
         let hash = HEXLOWER.encode(NarHash::of(&nar).as_bytes());
@@ -76,7 +85,7 @@ impl FakeNix {
         let draft = self.0.path().join("draft");
         fs::write(&draft, info).unwrap();
         fs::rename(&draft, self.info(&path)).unwrap();
-        fs::remove_file(&lock).unwrap();
+        self.register(number..number + 1);
         path
     }
 
@@ -96,15 +105,17 @@ impl FakeNix {
         fs::write(self.0.path().join("info/any"), info).unwrap();
     }
 
-    /// Releases path locks, as if the paths had become valid.
-    pub(super) fn unlock(&self, numbers: std::ops::Range<u64>) {
-        let file = self.0.path().join("lock");
-        fs::write(&file, "").unwrap();
+    /// Adds paths to the database, as if they had become valid.
+    pub(super) fn register(&self, numbers: std::ops::Range<u64>) {
+        let mut database = self.database();
+        let transaction = database.transaction().unwrap();
         for number in numbers {
-            let lock = self.lock(&numbered(number));
-            fs::hard_link(&file, &lock).unwrap();
-            fs::remove_file(&lock).unwrap();
+            let insert = "INSERT INTO ValidPaths (path) VALUES (?1)";
+            transaction
+                .execute(insert, [full(&numbered(number))])
+                .unwrap();
         }
+        transaction.commit().unwrap();
     }
 
     /// Starts or ends a simulated daemon outage.
@@ -120,10 +131,6 @@ impl FakeNix {
     /// Failed calls since the outage began.
     pub(super) fn failures(&self) -> usize {
         fs::read(self.0.path().join("away")).unwrap().len()
-    }
-
-    fn lock(&self, path: &StorePath) -> PathBuf {
-        self.store().join(format!("{path}.lock"))
     }
 }
 

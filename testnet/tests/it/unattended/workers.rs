@@ -333,15 +333,14 @@ mod long {
         assert_eq!(user.queued().len(), 1);
     }
 
-    /// The watcher's backlog overflows while the node is down.
     #[test]
-    fn a_rescan_finds_paths_lost_to_overflow() {
+    fn a_watcher_keeps_many_paths_through_an_outage_of_the_node() {
         let mut node = TestNode::start();
         let user = QueueUser::from_cli(&node);
         user.know_all_as_upstream(&node);
         let watcher = user.start_worker("watch-store main");
         assert!(node.stop().success());
-        user.nix.unlock(0..60_000);
+        user.nix.register(0..60_000);
         let path = user.nix.build(60_000);
         node.start_again();
         until("the path to be found", || has(&node, &path));
@@ -366,14 +365,13 @@ mod long {
         let mut resident = Vec::new();
         for burst in 0..bursts {
             let first = burst * BURST;
-            // With a larger backlog the kernel drops events, and a rescan would not find these fake
-            // paths.
+            // A growing backlog would take memory of its own.
             let queried = first.saturating_sub(2 * BURST);
             until("the node to be asked", || planned_paths(&proxy) >= queried);
             resident.push(resident_kib(&watcher));
             // One path per burst is actually pushed.
             user.nix.build(first);
-            user.nix.unlock(first + 1..first + BURST);
+            user.nix.register(first + 1..first + BURST);
         }
         let last = numbered((bursts - 1) * BURST);
         until("the last path to be pushed", || has(&node, &last));
@@ -414,6 +412,5 @@ mod long {
 
     /// Paths per day on a large builder.
     const DAY: u64 = 1_000_000;
-    /// Three bursts fit in the kernel's event queue.
     const BURST: u64 = 5_000;
 }
