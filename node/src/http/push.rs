@@ -33,11 +33,10 @@ use crate::cluster::requests::countersign::reach_signer;
 use crate::http::request::{ApiResult, AppState, authenticate};
 use crate::http::state::{HttpServer, acquire};
 use crate::service::caches::manage::find_cache;
+use crate::service::push::chunks::{flag_if_full, missing_or_unproven, must_prove, store_chunks};
 use crate::service::push::commit::PushCommitter;
 use crate::service::push::own_builds::find_awaited;
-use crate::service::push::plan::{
-    self, flag_if_full, missing_or_unproven, must_prove, store_chunks,
-};
+use crate::service::push::plan;
 use crate::service::push::private::find_private;
 use crate::service::push::servers::SERVER_WAIT;
 use crate::service::push::uses::record_uses;

@@ -2,6 +2,7 @@
 //! them. `upload` takes `nix copy` instead.
 
 pub(crate) mod blocker;
+pub(crate) mod chunks;
 pub(crate) mod commit;
 pub(crate) mod own_builds;
 pub(crate) mod plan;
