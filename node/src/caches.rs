@@ -3,7 +3,6 @@
 //! After a key rotation the *old* key stays valid, and its secret still signs new paths. `settings.retiring` may give
 //! it an expiry date. Once that has passed, the key is *retired*: it moves to `ended_keys`, which no cache accepts
 //! again, and its signatures are removed.
-//! moves to `ended_keys`, which no cache accepts again, and its signatures are removed.
 //!
 //! A cache exists when its settings file exists. Readers see an immutable snapshot and never wait. Changes go through
 //! one writer, block on the disk, and are saved before they are visible, unless they come from the cluster.
@@ -34,6 +33,7 @@ pub use self::error::CacheError;
 pub(crate) mod announce;
 pub(crate) mod announced_nar;
 pub(crate) mod audience;
+pub(crate) mod blob;
 pub(crate) mod build_trace;
 mod cache;
 pub(crate) mod content_path;

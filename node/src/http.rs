@@ -44,7 +44,6 @@ use crate::sys::log::REQUEST_SPAN_TARGET;
 pub(crate) mod admin;
 pub(crate) mod attic;
 mod attic_nar;
-mod blob;
 pub(crate) mod body;
 pub(crate) mod bucket;
 mod builds;

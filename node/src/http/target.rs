@@ -6,6 +6,7 @@
 use attic_store::{StorePath, StorePathHash};
 use data_encoding::HEXLOWER_PERMISSIVE;
 
+use crate::caches::blob::{BlobKey, BlobKind};
 use crate::caches::nar_file::{NarFileName, PATH_PARAMETER};
 use crate::service::caches::pinning::is_pin_name;
 
@@ -36,25 +37,6 @@ pub(crate) enum CacheObject {
     Blob(BlobKey),
     /// `pins/<name>`, which gives the store path that was pinned under that name.
     Pin(String),
-}
-
-/// The name of a small object that is stored as it was sent.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct BlobKey {
-    pub(crate) kind: BlobKind,
-    /// Path below the cache, decoded and normalized.
-    pub(crate) text: String,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum BlobKind {
-    Log,
-    /// Output path of a content-addressed derivation; Nix until 2.34.
-    Realisation,
-    /// The same as a realisation, in the format that Nix uses from 2.35.
-    BuildTrace,
-    /// Which NAR has the debug information of a build id.
-    DebugInfo,
 }
 
 impl<'a> RequestTarget<'a> {

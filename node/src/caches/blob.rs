@@ -6,7 +6,25 @@ use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 
 use crate::caches::debug_link::DebugLink;
-use crate::http::target::{BlobKey, BlobKind};
+
+/// The name of a small object that is stored as it was sent.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct BlobKey {
+    pub(crate) kind: BlobKind,
+    /// Path below the cache, decoded and normalized.
+    pub(crate) text: String,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum BlobKind {
+    Log,
+    /// Output path of a content-addressed derivation; Nix until 2.34.
+    Realisation,
+    /// The same as a realisation, in the format that Nix uses from 2.35.
+    BuildTrace,
+    /// Which NAR has the debug information of a build id.
+    DebugInfo,
+}
 
 /// The reason why an object's contents do not match its name.
 type InvalidBlobMessage = String;
