@@ -26,13 +26,15 @@
 //! # A push
 //!
 //! 1. `http/push.rs` takes the requests.
-//! 2. `service/push/plan.rs` finds the missing paths, and stores their chunks.
+//! 2. `service/push/plan.rs` finds the missing paths, and `service/push/chunks.rs` stores their chunks.
 //! 3. `service/push/commit.rs` assembles and verifies the NARs.
-//! 4. `caches/publish.rs` signs and publishes the paths. Without the key, `service/push/signing.rs` has a member sign.
+//! 4. `service/push.rs` has `caches/publish.rs` sign and publish the paths. Without the key, `service/push/signing.rs`
+//!    has a member sign.
 //! 5. `cluster/paths/announce.rs` announces the paths to the cluster.
 //! 6. `jobs/copies.rs` has other members keep copies, and `jobs/bucket.rs` writes to the bucket.
 //!
-//! `nix copy` passes `http/upload.rs` and `service/push/upload.rs` instead of the first three.
+//! `nix copy` passes `http/upload.rs` and `service/push/upload.rs` instead of the first three, and attic's client
+//! passes `attic.rs` in the same folders.
 //!
 //! # Words to know
 //!

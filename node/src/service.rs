@@ -247,14 +247,6 @@ impl Services {
         downloads.flush(|path| paths.contains(path)).await;
     }
 
-    /// Frees `len` bytes for a push, by having other members take over paths that this node promised to keep. Blocks.
-    pub(crate) fn free_space_for(&self, len: u64) -> Result<(), StoreError> {
-        match self.cluster.get() {
-            Some(cluster) if len > 0 => cluster.parts.promises.capacity.make_space(len),
-            Some(_) | None => Ok(()),
-        }
-    }
-
     /// `/readyz` fails unless this is set.
     pub(crate) fn set_running(&self, is_running: bool) {
         self.running.store(is_running, Ordering::Release);

@@ -560,7 +560,7 @@ struct CheckedRow {
 }
 
 type PublishBatch = Vec<Result<CheckedRow, PublishError>>;
-type PublishResult = Result<(), PublishError>;
+pub(crate) type PublishResult = Result<(), PublishError>;
 
 fn to_write(batch: &PublishBatch) -> impl Iterator<Item = &PathRow> {
     let passed = batch.iter().flatten();

@@ -5,12 +5,9 @@
 
 use std::collections::BTreeSet;
 use std::io::Read;
-use std::slice::from_ref;
 use std::sync::Arc;
 
-use attic_store::{
-    ImportedNar, NarHash, PathInfo, PublicKey, SecretKey, StoreDir, StorePath, StorePathHash,
-};
+use attic_store::{NarHash, PathInfo, PublicKey, SecretKey, StoreDir, StorePath, StorePathHash};
 use axum::extract::{Path, Request};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post, put};
@@ -24,17 +21,14 @@ use crate::api::failure::Failure;
 use crate::api::rights::Rights;
 use crate::api::{CachePatch, CacheView, ErrorKind, RetentionPeriod};
 use crate::auth::Caller;
-use crate::caches::Cache;
-use crate::caches::publish::PathArrival;
 use crate::caches::settings::CacheSettings;
-use crate::caches::signatures::{drop_invalid_signatures, is_signed};
 use crate::http::ingest::content_length;
 use crate::http::request::{AppState, authenticate, parse_name};
-use crate::http::state::{HttpServer, acquire};
+use crate::http::state::HttpServer;
 use crate::service::caches::manage::{create_cache, destroy_cache, patch_cache, replace_key};
 use crate::service::errors::try_blocking;
-use crate::service::push::signing::LocalPublishOutcome;
-use crate::sys::clock::unix_now;
+use crate::service::push::attic::{AtticUpload, find_missing};
+use crate::service::push::{Push, acquire};
 use crate::sys::task::blocking;
 
 /// The routes, below the prefix of the API.
@@ -110,45 +104,15 @@ fn require_authentication(server: &HttpServer, headers: &HeaderMap) -> Result<Ca
 #[derive(Deserialize)]
 struct MissingPathsRequest {
     cache: String,
-    store_path_hashes: Vec<StorePathHash>,
+    store_path_hashes: BTreeSet<StorePathHash>,
 }
 
 async fn missing_paths(server: AppState, request: Request) -> Result<Json<Value>, AtticFailure> {
     let caller = require_authentication(&server, request.headers())?;
     let query: MissingPathsRequest = server.read_json_within(request, MISSING_LEN_MAX).await?;
     check(&server, &caller, &query.cache, |rights| rights.push)?;
-    let paths = query.store_path_hashes.iter().copied().collect();
-    // NARs that were just served may not be in the store yet, and would be uploaded needlessly.
-    server.services.store_downloads_of(paths).await;
-    let look_up = move || {
-        let cache = server.cache(&query.cache)?;
-        // In a cluster's cache, `reannounce` below signs present paths that lack a valid signature. But the request has
-        // no NAR hashes to vouch for their contents, so they are reported as missing, and the client uploads its copy.
-        let may_sign = cache.settings.shared_as.is_some() && cache.secret.is_some();
-        let mut missing = Vec::new();
-        let mut present = Vec::new();
-        let now = unix_now();
-        for hash in BTreeSet::from_iter(query.store_path_hashes) {
-            let row = server.local.store.path(&cache.name, &hash)?;
-            if row.is_some_and(|row| !may_sign || is_signed(&cache, &row.info)) {
-                server.local.store.touch(&cache.name, &hash, now);
-                present.push(hash);
-            } else {
-                missing.push(hash);
-            }
-        }
-        // The client treats the present paths as pushed, so they are announced again to survive a concurrent removal. A
-        // path that was removed before that is reported as missing after all.
-        let push = server.services.own_push(&caller);
-        server.local.publisher.reannounce(&cache, &present, &push)?;
-        for hash in present {
-            if server.local.store.path(&cache.name, &hash)?.is_none() {
-                missing.push(hash);
-            }
-        }
-        Ok(missing)
-    };
-    let missing_paths = try_blocking(look_up).await?;
+    let push = Push::new(&server.services, caller, server.cache(&query.cache)?);
+    let missing_paths = find_missing(push, query.store_path_hashes).await?;
     Ok(Json(json!({ "missing_paths": missing_paths })))
 }
 
@@ -189,24 +153,15 @@ async fn upload_path(
     let path = in_header.map_or_else(|| parse_metadata(&preamble), Ok)?;
     check(&server, &caller, &path.cache, |rights| rights.push)?;
     let cache = server.cache(&path.cache)?;
+    let info = path_info(&path, &cache.settings.store_dir)?;
+    let push = Push::new(&server.services, caller, cache);
     let permit = acquire(&server.uploads).await;
-    let shared = Arc::clone(&server);
     let ingestion = body.ingest(move |body| {
-        let mut nar = nar_start.reader().chain(body);
-        store_path(&shared, (&caller, &cache), path, nar_len, &mut nar)
+        AtticUpload::receive(push, info, nar_len, nar_start.reader().chain(body))
     });
-    let (imported, publication) = ingestion.await??;
-    // A node without the cache's key has another member sign the path. That can be slow, and must not block uploads.
-    drop(permit);
-    let results = server.services.finish_push(publication).await;
-    let published: Result<(), _> = results.into_iter().collect();
-    published.inspect_err(|_| server.services.count_refused_path())?;
-    let metrics = &server.local.metrics.push;
+    let upload = ingestion.await??;
+    let imported = upload.finish(permit).await?;
     let nar_size = imported.nar_size;
-    metrics.paths.inc();
-    metrics.nar_bytes.inc_by(nar_size);
-    metrics.received_bytes.inc_by(nar_size);
-    metrics.new_bytes.inc_by(imported.new_bytes);
     let known_bytes = nar_size.saturating_sub(imported.new_raw_bytes);
     Ok(Json(UploadReply {
         kind: match imported.new_raw_bytes {
@@ -240,7 +195,7 @@ fn parse_metadata(text: &[u8]) -> Result<UploadedPath, Failure> {
         .map_err(|error| Failure::bad_request(format_args!("upload info: {error}")))
 }
 
-/// Parses upload metadata as [`store_path`] does; `None` if invalid.
+/// Parses upload metadata as [`upload_path`] does; `None` if invalid.
 #[cfg(feature = "testing")]
 pub(crate) fn parse_upload(text: &[u8], store_dir: &StoreDir) -> Option<PathInfo> {
     path_info(&parse_metadata(text).ok()?, store_dir).ok()
@@ -254,34 +209,6 @@ pub(crate) fn parse_bodies(body: &[u8]) {
         let _ = settings.secret();
         let _ = settings.to_patch(&CacheSettings::default().skip_signed_by);
     }
-}
-
-/// Stores the NAR in `body`, checks it against the metadata, and publishes it.
-fn store_path(
-    server: &Arc<HttpServer>,
-    (caller, cache): (&Caller, &Arc<Cache>),
-    path: UploadedPath,
-    nar_len: Option<u64>,
-    body: &mut dyn Read,
-) -> Result<(ImportedNar, LocalPublishOutcome), Failure> {
-    let mut info = path_info(&path, &cache.settings.store_dir)?;
-    drop_invalid_signatures(cache, &mut info);
-    if nar_len.is_some_and(|len| len != info.nar_size) {
-        return Err(Failure::bad_request("the NAR's length is not nar_size"));
-    }
-    let services = &server.services;
-    let store = &server.local.store;
-    services.free_space_for(info.nar_size)?;
-    store.check_fits(info.nar_size)?;
-    server.local.publisher.check_quota(cache, from_ref(&info))?;
-    let lease = store.lease();
-    let imported = store.import(&lease, &mut *body)?;
-    if imported.nar_size != info.nar_size || imported.nar_hash != info.nar_hash {
-        let message = "the NAR has another hash or size than nar_hash and nar_size";
-        return Err(Failure::bad_request(message));
-    }
-    let publication = services.publish(caller, cache, vec![info], PathArrival::Pushed);
-    Ok((imported, publication))
 }
 
 fn path_info(path: &UploadedPath, store_dir: &StoreDir) -> Result<PathInfo, Failure> {

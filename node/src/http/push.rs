@@ -8,7 +8,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
-use attic_store::{CacheName, ChunkId, StorePath, StorePathHash};
+use attic_store::{CacheName, StorePath, StorePathHash};
 use axum::extract::{FromRequestParts, Path, Query, RawPathParams, Request};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
@@ -29,17 +29,17 @@ use crate::api::{
     PrivatePathsQuery, PrivatePathsReply, PushPlanReply, UsedPathsRequest,
 };
 use crate::auth::Caller;
-use crate::cluster::requests::countersign::reach_signer;
 use crate::http::request::{ApiResult, AppState, authenticate};
-use crate::http::state::{HttpServer, acquire};
+use crate::http::state::HttpServer;
 use crate::service::caches::manage::find_cache;
-use crate::service::push::chunks::{flag_if_full, missing_or_unproven, must_prove, store_chunks};
-use crate::service::push::commit::PushCommitter;
+use crate::service::push::chunks::{ChunkQuery, missing_chunks, must_prove, store_chunks};
+use crate::service::push::commit::commit_paths;
 use crate::service::push::own_builds::find_awaited;
-use crate::service::push::plan;
+use crate::service::push::plan::plan_push;
 use crate::service::push::private::find_private;
 use crate::service::push::servers::SERVER_WAIT;
 use crate::service::push::uses::record_uses;
+use crate::service::push::{Push, acquire};
 use crate::service::state::push_sessions::Session;
 use crate::service::status::diagnosis::is_outsider;
 use crate::sys::pipe::BodyReader;
@@ -119,32 +119,15 @@ fn check_push_right(server: &HttpServer, caller: &Caller, name: &CacheName) -> R
 
 async fn plan(
     server: AppState,
-    caller: Extension<Caller>,
+    Extension(caller): Extension<Caller>,
     request: Request,
 ) -> ApiResult<PushPlanReply> {
     let plan: PlanRequest = server.read_json_within(request, body_max(&server)).await?;
     check_count("plan", plan.paths.len())?;
     check_push_right(&server, &caller, &plan.cache)?;
     let cache = find_cache(&server.services, &plan.cache)?;
-    // Finished downloads are stored first, so that the client does not send those paths again.
-    let paths = plan.paths.iter().map(|path| path.hash).collect();
-    server.services.store_downloads_of(paths).await;
-    // Without the cache's key, this node needs a member to sign. In a large cluster it has to dial one first.
-    if let Some(id) = cache.settings.shared_as
-        && let Some(cluster) = server.services.cluster.get()
-        && cluster.context.network.is_dialing_on_demand()
-        && cluster.context.is_keyless_writer(id)
-    {
-        reach_signer(&cluster.context, id).await;
-    }
-    // A recheck hashes the stored NARs to find corrupt ones, so it shares the limit of commits, which do the same.
-    let _permit = if plan.recheck {
-        Some(acquire(&server.commits).await)
-    } else {
-        None
-    };
-    let services = Arc::clone(&server.services);
-    blocking(move || plan::plan_push(&services, &caller, &cache, &plan).map(Json)).await
+    let push = Push::new(&server.services, caller, cache);
+    Ok(Json(plan_push(push, plan, &server.commits).await?))
 }
 
 /// Tells which paths are private, so that a push to a public cache can omit them. Older clients get a plain list.
@@ -232,40 +215,24 @@ async fn missing(
     Query(MissingChunksQuery { path }): Query<MissingChunksQuery>,
     request: Request,
 ) -> Result<Vec<u8>, Failure> {
-    let caller = in_session.caller;
-    let session = in_session.session;
-    let local = Arc::clone(&server.local);
-    let seed_session = Arc::clone(&session);
-    let cache = local.caches.find(session.cache.as_str());
-    // A client that may not read the cache must not find out what the Nix store offers to its readers.
-    let cache = cache.filter(|cache| {
-        cache.settings.public || server.services.rights(&caller, cache.name.as_str()).pull
-    });
-    // Seeding imports chunks from this machine's Nix store, so that the client need not upload them.
-    let seed = move |ids: &[ChunkId]| local.seed(&*cache?, &path?, &seed_session.lease, ids);
-    let store = server.local.store.clone();
-    let missing = if must_prove(&caller) {
+    let AuthorizedSession {
+        caller, session, ..
+    } = in_session;
+    let (query, _permit) = if must_prove(&caller) {
         let len_max = (IDS_MAX * CHUNK_PROOF_LEN) as u64;
         let proofs = parse_proofs(&server.read_bytes(request, len_max).await?)?;
-        let _permit = acquire(&server.proofs).await;
-        blocking(move || {
-            seed(&proofs.iter().map(|proof| proof.id).collect::<Vec<_>>());
-            missing_or_unproven(&store, &session, &proofs)
-        })
-        .await?
+        (
+            ChunkQuery::Proofs(proofs),
+            Some(acquire(&server.proofs).await),
+        )
     } else {
         let ids = parse_ids(&server.read_bytes(request, (IDS_MAX * 32) as u64).await?)?;
-        blocking(move || {
-            seed(&ids);
-            store.missing(&session.lease, &ids)
-        })
-        .await?
+        (ChunkQuery::Ids(ids), None)
     };
-    let metrics = &server.local.metrics.push;
-    metrics.chunks_asked.inc_by(missing.len() as u64);
-    let known = missing.iter().filter(|missing| !**missing).count();
-    metrics.chunks_known.inc_by(known as u64);
-    Ok(encode_bitmap(&missing))
+    let services = Arc::clone(&server.services);
+    let missing =
+        blocking(move || missing_chunks(&services, &caller, &session, path.as_ref(), &query));
+    Ok(encode_bitmap(&missing.await?))
 }
 
 /// The offset of one part of a path's chunk list, which is uploaded ahead of the commit.
@@ -302,10 +269,7 @@ async fn put_chunks(
     let services = Arc::clone(&server.services);
     let session = Arc::clone(&in_session.session);
     let work = move |body: &mut BodyReader| store_chunks(&services, &session, body);
-    let stored = body.ingest(work).await?;
-    let chunks =
-        stored.map_err(|failure| flag_if_full(&server.services, &in_session.session, failure))?;
-    server.local.metrics.push.chunks.inc_by(u64::from(chunks));
+    let chunks = body.ingest(work).await??;
     Ok(Json(ChunksReply { chunks }))
 }
 
@@ -322,32 +286,8 @@ async fn commit(
         let message = format!("a commit of more than {COMMIT_PATHS_MAX} paths");
         return Err(Failure::new(ErrorKind::TooLarge, message));
     }
-    let committer = PushCommitter {
-        services: Arc::clone(&server.services),
-        cache: find_cache(&server.services, &session.cache)?,
-        session: Arc::clone(&session),
-        caller: in_session.caller,
-    };
-    // A retried commit waits at this lock for the first attempt, which holds it even if its client has disconnected.
-    let lock = match commit.paths.first() {
-        Some(first) => Some(session.commits.begin(*first.info.path.hash()).await),
-        None => None,
-    };
-    let permit = acquire(&server.commits).await;
-    let assembler = committer.clone();
-    let assembled = blocking(move || {
-        let _lock = lock;
-        let assembled = assembler.assemble_all(commit.paths, &chunk_lists);
-        // The session's idle time restarts. On a full disk, it is flagged so that its chunks can be reclaimed.
-        assembler.session.touch(Instant::now());
-        assembled.map_err(|failure| flag_if_full(&assembler.services, &assembler.session, failure))
-    });
-    let (checked, publication) = assembled.await?;
-    // Publishing may wait long for a member to sign, which must not block other commits.
-    drop(permit);
-    let published = server.services.finish_push(publication).await;
-    session.touch(Instant::now());
-    let results = committer.merge_results(checked, published);
-    let results = results.map_err(|failure| flag_if_full(&server.services, &session, failure))?;
+    let cache = find_cache(&server.services, &session.cache)?;
+    let push = Push::new(&server.services, in_session.caller, cache);
+    let results = commit_paths(push, session, commit.paths, chunk_lists, &server.commits).await?;
     Ok(Json(CommitReply { results }))
 }

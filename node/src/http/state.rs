@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use attic_store::{BLOCK_LEN, Store, StoreError, StorePathHash};
-use tokio::sync::{Semaphore, SemaphorePermit};
+use tokio::sync::Semaphore;
 
 use crate::api::diagnosis::MissReason;
 use crate::caches::Cache;
@@ -100,10 +100,6 @@ impl HttpServer {
         self.local.metrics.sent(origin).inc_by(block.len() as u64);
         self.local.metrics.nar_sent.inc_by(block.len() as u64);
     }
-}
-
-pub(super) async fn acquire(permits: &Semaphore) -> SemaphorePermit<'_> {
-    permits.acquire().await.expect("the semaphore stays open")
 }
 
 /// This many bodies may read a block ahead of their socket. Others read only when the socket is ready.

@@ -7,34 +7,26 @@
 use std::sync::Arc;
 
 use attic_store::nar::LISTING_LEN_MAX;
-use attic_store::{NarHash, NarInfo, StorePathHash};
-use bytes::Bytes;
+use attic_store::{NarInfo, StorePathHash};
 use hyper::body::Incoming;
 use hyper::http::request::Parts;
 use hyper::{Response, StatusCode};
 use serde::de::IgnoredAny;
-use tokio::sync::SemaphorePermit;
 
 use crate::api::ErrorKind;
 use crate::api::failure::Failure;
 use crate::auth::Caller;
 use crate::caches::Cache;
-use crate::caches::blob::{BlobKey, BlobKind};
 use crate::caches::nar_file::{NarFileName, unknown_ending};
-use crate::caches::publish::PathArrival;
-use crate::caches::publish_error::PublishError;
-use crate::fetch::download::spec::NarEncoding;
-use crate::fetch::resolve::NarQuery;
 use crate::http::body::Body;
 use crate::http::ingest::{LimitedBody, content_encoding, content_length};
 use crate::http::refused::WAIT_MAX;
 use crate::http::request::authenticate;
-use crate::http::state::{HttpServer, acquire};
+use crate::http::state::HttpServer;
 use crate::http::target::{CacheObject, RequestTarget};
-use crate::local_node::LocalNode;
-use crate::service::Services;
 use crate::service::errors::no_such_cache;
-use crate::service::push::upload::{COMPRESSIONS, store_nar};
+use crate::service::push::upload::{COMPRESSIONS, publish_narinfo, store_blob, store_nar};
+use crate::service::push::{Push, acquire};
 use crate::sys::decode::ContentEncoding;
 use crate::sys::task::blocking;
 
@@ -72,7 +64,7 @@ pub(crate) async fn put(
     if refused.is_some() {
         body.idle_timeout = body.idle_timeout.min(WAIT_MAX);
     }
-    let received = receive(server, cache, object, head, body).await;
+    let received = receive(server, caller, cache, object, head, body).await;
     match (received, refused) {
         (Ok(()), _) => {
             let mut response = Response::new(Body::empty());
@@ -96,7 +88,8 @@ pub(crate) async fn put(
 
 /// Waits for a permit, then receives the object.
 async fn receive(
-    server: &Arc<HttpServer>,
+    server: &HttpServer,
+    caller: Caller,
     cache: Arc<Cache>,
     object: CacheObject,
     head: &Parts,
@@ -107,22 +100,20 @@ async fn receive(
         _ => &server.uploads,
     };
     let permit = acquire(permits).await;
+    let push = Push::new(&server.services, caller, Arc::clone(&cache));
     if let CacheObject::Nar { file, .. } = object {
-        return put_nar(server, cache, file, head, body).await;
+        return put_nar(push, file, head, body).await;
     }
     let bytes = body.decode(content_encoding(&head.headers)?).await?;
     let metrics = &server.local.metrics.push;
     metrics.received_bytes.inc_by(bytes.len() as u64);
     match object {
         CacheObject::NarInfo(hash) => {
-            let caller = authenticate(server, &head.headers);
-            put_narinfo(&server.services, (caller, cache), hash, bytes, permit).await
+            let narinfo = blocking(move || parse_narinfo(&bytes, &cache, &hash)).await?;
+            publish_narinfo(push, narinfo, permit).await
         }
         CacheObject::Listing(_) => blocking(move || check_listing(&bytes)).await,
-        CacheObject::Blob(key) => {
-            let local = Arc::clone(&server.local);
-            blocking(move || put_blob(&local, &cache, &key, &bytes)).await
-        }
+        CacheObject::Blob(key) => blocking(move || store_blob(&push, &key, &bytes)).await,
         CacheObject::Nar { .. }
         | CacheObject::AtticNar(_)
         | CacheObject::CacheInfo
@@ -156,67 +147,17 @@ fn invalid_name_error(target: &str) -> Failure {
     no_such_object()
 }
 
-/// Checks a narinfo against its uploaded NAR, and publishes the path. Its references are then announced to the cluster
-/// again, because Nix does not push those that it finds here, and another member may just have removed them.
-async fn put_narinfo(
-    services: &Arc<Services>,
-    (caller, cache): (Caller, Arc<Cache>),
-    hash: StorePathHash,
-    text: Bytes,
-    permit: SemaphorePermit<'_>,
-) -> Result<(), Failure> {
-    let store_dir = cache.settings.store_dir.clone();
-    let parse = blocking(move || NarInfo::parse(&text, &store_dir));
-    let narinfo = parse.await.map_err(Failure::bad_request)?;
-    if *narinfo.info.path.hash() != hash {
+fn parse_narinfo(text: &[u8], cache: &Cache, hash: &StorePathHash) -> Result<NarInfo, Failure> {
+    let narinfo = NarInfo::parse(text, &cache.settings.store_dir).map_err(Failure::bad_request)?;
+    if narinfo.info.path.hash() != hash {
         let message = "StorePath is not that of the file name";
         return Err(Failure::bad_request(message));
     }
-    let info = &narinfo.info;
-    let nar = info.nar_hash;
-    let nar_size = info.nar_size;
-    let references: Vec<_> = info.references.iter().map(|path| *path.hash()).collect();
-    let publish = |fetched: Option<NarHash>| {
-        let caller = caller.clone();
-        let cache = Arc::clone(&cache);
-        let narinfo = narinfo.clone();
-        services.blocking(move |services| {
-            let publisher = &services.local.publisher;
-            publisher.check_upload(&cache, &narinfo, fetched)?;
-            Ok(services.publish(&caller, &cache, vec![narinfo.info], PathArrival::Put))
-        })
-    };
-    let query = NarQuery {
-        cache: Arc::clone(&cache),
-        nar,
-        path: Some(hash),
-        encoding: NarEncoding::Plain,
-    };
-    let mut received = publish(None).await;
-    // Nix sends no NAR for a narinfo that the cache has served, as in `nix store sign`, so the node fetches it itself.
-    if matches!(received, Err(PublishError::NarAbsent))
-        && let Some(_handle) = services.resolver.store_nar(&query).await
-    {
-        received = publish(Some(nar)).await;
-    }
-    let publication = received.inspect_err(|_| services.count_refused_path())?;
-    // Publishing may wait long for a member to sign, which must not block other uploads.
-    drop(permit);
-    let results = services.finish_push(publication).await;
-    let published: Result<(), _> = results.into_iter().collect();
-    published.inspect_err(|_| services.count_refused_path())?;
-    let announced = services.blocking(move |services| {
-        services.reannounce_references(&caller, &cache, hash, references)
-    });
-    announced.await?;
-    services.local.metrics.push.paths.inc();
-    services.local.metrics.push.nar_bytes.inc_by(nar_size);
-    Ok(())
+    Ok(narinfo)
 }
 
 async fn put_nar(
-    server: &Arc<HttpServer>,
-    cache: Arc<Cache>,
+    push: Push,
     file: NarFileName,
     head: &Parts,
     body: LimitedBody,
@@ -226,15 +167,11 @@ async fn put_nar(
         return Err(Failure::new(ErrorKind::Unsupported, message));
     }
     if let Some(len) = content_length(&head.headers) {
-        let fits = server.services.blocking(move |services| {
-            services.free_space_for(len)?;
-            services.local.store.check_fits(len)
-        });
-        fits.await?;
+        let push = push.clone();
+        blocking(move || push.require_space(len)).await?;
     }
-    let local = Arc::clone(&server.local);
-    let stored = body.ingest(move |body| store_nar(&local, &cache, &file, body));
-    stored.await?
+    body.ingest(move |body| store_nar(&push, &file, body))
+        .await?
 }
 
 /// The node generates listings from the NAR. An uploaded listing is validated and dropped, so
@@ -242,18 +179,4 @@ async fn put_nar(
 fn check_listing(text: &[u8]) -> Result<(), Failure> {
     let checked = serde_json::from_slice::<IgnoredAny>(text).map(drop);
     checked.map_err(|error| Failure::bad_request(format!("not JSON: {error}")))
-}
-
-/// Stores a build log, realisation or debug link, and wakes the job that finds the store path to which it belongs.
-fn put_blob(local: &LocalNode, cache: &Cache, key: &BlobKey, bytes: &Bytes) -> Result<(), Failure> {
-    key.check(bytes).map_err(Failure::bad_request)?;
-    let put = || local.store.put_blob(&cache.name, &key.store_key(), bytes);
-    let stored = cache.lifecycle.while_alive(put);
-    stored.ok_or_else(no_such_cache)??;
-    let uploads = &local.unattached_uploads;
-    if key.kind == BlobKind::DebugInfo {
-        uploads.on_link_added(cache.serial, key.store_key());
-    }
-    uploads.request_search();
-    Ok(())
 }

@@ -11,6 +11,7 @@ use crate::api::rights::Rights;
 use crate::auth::Caller;
 use crate::auth::token::{AuthToken, TokenError, TokenIssuer};
 use crate::auth::token_store::{revocation_covers, revocation_ids, subject_id};
+use crate::caches::Cache;
 use crate::cluster::membership::members::now;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
@@ -53,6 +54,11 @@ impl Services {
                 }
                 _ => Rights::NONE,
             })
+    }
+
+    /// Whether the caller may learn what a cache contains: it is public, or the caller has the right to pull.
+    pub(crate) fn may_read(&self, caller: &Caller, cache: &Cache) -> bool {
+        cache.settings.public || self.rights(caller, cache.name.as_str()).pull
     }
 
     pub(crate) fn count_refused_read(&self, cache: &CacheName) {

@@ -21,7 +21,8 @@ use crate::jobs::keys::resign::{ResignScan, sign_page};
 use crate::service::Services;
 use crate::service::caches::manage::{destroy_cache, replace_key};
 use crate::service::push::sign_for_peer::sign_for;
-use crate::service::push::signing::{LocalPublishOutcome, WRONG_TOKEN};
+use crate::service::push::signing::WRONG_TOKEN;
+use crate::service::push::{Publication, Push};
 use crate::tests::long_paths::references;
 use crate::tests::member::TestMember;
 use crate::tests::world::{noise, until};
@@ -50,7 +51,7 @@ async fn cluster_of(signer: TestMember, reader: TestMember) -> (TestMember, Test
 }
 
 /// Pushes a file to `main`.
-async fn push(to: &TestMember, caller: &Caller) -> (StorePathHash, LocalPublishOutcome) {
+async fn push(to: &TestMember, caller: &Caller) -> (StorePathHash, Publication) {
     push_referring(to, caller, 0).await
 }
 
@@ -59,14 +60,15 @@ async fn push_referring(
     to: &TestMember,
     caller: &Caller,
     count: u32,
-) -> (StorePathHash, LocalPublishOutcome) {
+) -> (StorePathHash, Publication) {
     let services = Arc::clone(&to.services);
     let caller = caller.clone();
     let (sender, receiver) = oneshot::channel();
     let publish = to.publish_by("main", 1, noise("c11", 50_000), move |_, _, mut info| {
         info.references = references(count);
         let cache = services.local.caches.find("main").unwrap();
-        let publication = services.publish(&caller, &cache, vec![info], PathArrival::Pushed);
+        let publication =
+            Push::new(&services, caller, cache).publish(vec![info], PathArrival::Pushed);
         assert!(sender.send(publication).is_ok());
     });
     let (hash, _) = publish.await;
@@ -86,7 +88,8 @@ async fn a_push_ends_although_its_nars_queue_behind_the_upload_limit() {
         let contents = noise(&number.to_string(), 350_000);
         let publish = reader.publish_by("main", number, contents, move |_, _, info| {
             let cache = services.local.caches.find("main").unwrap();
-            let publication = services.publish(&caller, &cache, vec![info], PathArrival::Pushed);
+            let publication =
+                Push::new(&services, caller, cache).publish(vec![info], PathArrival::Pushed);
             assert!(sender.send(publication).is_ok());
         });
         publications.push((publish.await.0, receiver.await.unwrap()));

@@ -1,11 +1,12 @@
 //! Responses to attic's client and other clients that finish sending before they read.
 
+use attic_node_core::testing::TestResponse;
 use futures::future::join_all;
 use hyper::Method;
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
-use crate::harness::{SamplePath, TestNode, store_path};
+use crate::harness::{SamplePath, TestNode, nar, read_until_closed, store_path};
 
 /// More than the buffers between a node and its client hold.
 const BODY_LEN: usize = 24 << 20;
@@ -45,6 +46,63 @@ async fn a_refusal_reaches_a_client_that_is_still_sending() {
         assert!(response.starts_with(&expected), "{head}: {response}");
         assert!(response.contains(reason), "{head}: {response}");
     }
+}
+
+/// The metadata with which attic's client uploads a path to `main`.
+fn upload_info(sample: &SamplePath) -> String {
+    let info = json!({
+        "cache": "main", "store_path_hash": sample.hash(), "store_path": sample.path.to_string(),
+        "references": [], "sigs": [], "nar_size": sample.nar.len(),
+        "nar_hash": sample.nar_hash().to_string(),
+    });
+    info.to_string()
+}
+
+async fn upload(node: &TestNode, claimed: &SamplePath, nar: &[u8]) -> TestResponse {
+    let call = node.request(Method::PUT, "/_api/v1/upload-path").admin();
+    let call = call.header("x-attic-nar-info", &upload_info(claimed));
+    call.body(nar.to_vec()).send().await
+}
+
+#[tokio::test]
+async fn a_path_with_another_nar_counts_as_refused() {
+    let node = TestNode::start().await;
+    let sample = SamplePath::file("sample", b"right");
+    upload(&node, &sample, &nar(b"wrong")).await.expect(400);
+    upload(&node, &sample, &sample.nar).await.expect(200);
+    assert_eq!(node.metric("push_paths_refused_total").await, 1.0);
+    assert_eq!(node.metric("push_paths_total").await, 1.0);
+}
+
+#[tokio::test]
+async fn a_path_may_use_the_quota_of_the_one_that_it_replaces() {
+    let node = TestNode::start().await;
+    let mut sample = SamplePath::file("sample", b"old");
+    node.configure(&json!({ "quota": sample.nar.len() })).await;
+    node.publish("main", &sample).await;
+    sample.nar = nar(b"new");
+    upload(&node, &sample, &sample.nar).await.expect(200);
+    node.assert_serves(&sample).await;
+}
+
+#[tokio::test]
+async fn a_nar_that_is_longer_than_claimed_stops_at_the_quota() {
+    let node = TestNode::start().await;
+    node.configure(&json!({ "quota": 1000 })).await;
+    let info = upload_info(&SamplePath::file("sample", b"short"));
+    let long = nar(&[0; 2000]);
+    // A chunked request has no length that the node could compare with `nar_size`.
+    let head = format!(
+        "PUT /_api/v1/upload-path HTTP/1.1\r\nHost: localhost\r\nAuthorization: {}\r\n\
+         x-attic-nar-info: {info}\r\nTransfer-Encoding: chunked\r\n\r\n{:x}\r\n",
+        node.bearer(),
+        long.len()
+    );
+    let mut stream = node.connect(&head).await;
+    let body = [&long[..], &b"\r\n0\r\n\r\n"[..]].concat();
+    stream.write_all(&body).await.unwrap();
+    let response = read_until_closed(&mut stream).await;
+    assert!(response.starts_with("HTTP/1.1 507 "), "{response}");
 }
 
 #[tokio::test]

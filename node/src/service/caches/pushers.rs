@@ -1,7 +1,7 @@
 //! Looks up which member has pushed a path, and which paths a member has pushed. The pushers are in this node's row of
 //! the path, and in the members' records. All functions block on the disk.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use attic_p2p::directory::PushResponsibility;
@@ -12,42 +12,12 @@ use attic_store::{PathInfo, StoreError};
 
 use crate::api::failure::Failure;
 use crate::api::pushers::{KnownNode, MemberPushes, PusherView};
-use crate::auth::Caller;
-use crate::caches::push::PushAttribution;
 use crate::caches::{Cache, SharedCache};
 use crate::cluster::network::names::{NodeLabel, agent_string};
 use crate::service::Services;
 use crate::service::cluster::Cluster;
-use crate::sys::clock::unix_now;
 
 impl Services {
-    /// Returns the member, token subject and time to record for a push that a client of this node makes now.
-    pub(crate) fn own_push(&self, caller: &Caller) -> PushAttribution {
-        self.push_by_node(self.local.identity().node_id(), caller)
-    }
-
-    /// Like `own_push`, for a client of `node`.
-    pub(crate) fn push_by_node(&self, node: NodeId, caller: &Caller) -> PushAttribution {
-        let subject = match caller {
-            Caller::Token(token) => token.subject.clone(),
-            Caller::Admin | Caller::Anonymous | Caller::Invalid(_) => None,
-        };
-        let cluster = self.cluster.get();
-        let by = PathPushRecord {
-            node: *node.as_bytes(),
-            name: self.name_of(node).unwrap_or_default(),
-            is_job: cluster.is_some_and(|cluster| cluster.view.is_temporary(node)),
-            subject: subject.unwrap_or_default(),
-            at: unix_now(),
-            ..PathPushRecord::default()
-        };
-        PushAttribution {
-            by,
-            build_seconds: BTreeMap::new(),
-            references: BTreeSet::new(),
-        }
-    }
-
     /// Returns the first members that pushed the path with this NAR. The records decide, so that all members agree.
     pub(crate) fn pushers_of(
         &self,
@@ -110,7 +80,7 @@ impl Services {
         }
     }
 
-    fn name_of(&self, node: NodeId) -> Option<String> {
+    pub(crate) fn name_of(&self, node: NodeId) -> Option<String> {
         if node == self.local.identity().node_id() {
             NodeLabel::from_agent(&agent_string(self.local.config.cluster.name.as_deref())).name
         } else {

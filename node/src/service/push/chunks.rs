@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use attic_store::chunker::CHUNK_LEN_MAX;
 use attic_store::frame::frame_len_max;
-use attic_store::{CacheName, ImportError, Store, StoreError};
+use attic_store::{CacheName, ChunkId, ImportError, Store, StoreError, StorePath};
 
 use crate::api::ErrorKind;
 use crate::api::advice::allow_writing;
@@ -17,6 +17,45 @@ use crate::service::Services;
 use crate::service::state::push_sessions::Session;
 use crate::sys::pipe::BodyReader;
 
+/// The chunks that a client asks about.
+pub(crate) enum ChunkQuery {
+    Ids(Vec<ChunkId>),
+    /// From a caller that [`must_prove`] its chunks.
+    Proofs(Vec<ChunkProof>),
+}
+
+/// Returns for each chunk whether the client has to upload it. If it names their `path`, missing chunks are first taken
+/// from this machine's Nix store. Blocks on the disk.
+pub(crate) fn missing_chunks(
+    services: &Services,
+    caller: &Caller,
+    session: &Session,
+    path: Option<&StorePath>,
+    query: &ChunkQuery,
+) -> Result<Vec<bool>, StoreError> {
+    let local = &services.local;
+    let ids: Vec<ChunkId> = match query {
+        ChunkQuery::Ids(ids) => ids.clone(),
+        ChunkQuery::Proofs(proofs) => proofs.iter().map(|proof| proof.id).collect(),
+    };
+    // A client that may not read the cache must not find out what the Nix store offers to its readers.
+    if let Some(path) = path
+        && let Some(cache) = local.caches.find(session.cache.as_str())
+        && services.may_read(caller, &cache)
+    {
+        local.seed(&cache, path, &session.lease, &ids);
+    }
+    let missing = match query {
+        ChunkQuery::Ids(_) => local.store.missing(&session.lease, &ids)?,
+        ChunkQuery::Proofs(proofs) => missing_or_unproven(&local.store, session, proofs)?,
+    };
+    let metrics = &local.metrics.push;
+    metrics.chunks_asked.inc_by(missing.len() as u64);
+    let known = missing.iter().filter(|missing| !**missing).count();
+    metrics.chunks_known.inc_by(known as u64);
+    Ok(missing)
+}
+
 /// Whether the caller must prove that it has a chunk before the node confirms having it, which could reveal a private
 /// cache's contents. The admin need not, as it can read everything anyway.
 pub(crate) fn must_prove(caller: &Caller) -> bool {
@@ -24,7 +63,7 @@ pub(crate) fn must_prove(caller: &Caller) -> bool {
 }
 
 /// For each chunk, whether it must be sent because it is missing or unproven. Only its first proof is checked.
-pub(crate) fn missing_or_unproven(
+fn missing_or_unproven(
     store: &Store,
     session: &Session,
     proofs: &[ChunkProof],
@@ -58,8 +97,20 @@ fn is_proven(store: &Store, session: &Session, proof: &ChunkProof) -> Result<boo
     Ok(is_valid && session.record_proof(id))
 }
 
-/// Stores the chunks of a request body, each a header and compressed bytes, in batches. Returns their number.
+/// Stores the chunks of a request body, each a header and compressed bytes. Returns their number.
 pub(crate) fn store_chunks(
+    services: &Services,
+    session: &Session,
+    body: &mut BodyReader,
+) -> Result<u32, Failure> {
+    let count = store_batches(services, session, body)
+        .map_err(|failure| flag_if_full(services, session, failure))?;
+    session.touch(Instant::now());
+    services.local.metrics.push.chunks.inc_by(u64::from(count));
+    Ok(count)
+}
+
+fn store_batches(
     services: &Services,
     session: &Session,
     body: &mut BodyReader,
@@ -74,7 +125,6 @@ pub(crate) fn store_chunks(
         }
     }
     batch.store(services, session)?;
-    session.touch(Instant::now());
     Ok(count)
 }
 
@@ -138,7 +188,7 @@ fn truncated_body(_: io::Error) -> Failure {
 
 /// Marks a session that ran out of space, so its chunks can be reclaimed for other pushes. Adds to
 /// the failure's message why no space could be freed.
-pub(crate) fn flag_if_full(
+pub(super) fn flag_if_full(
     services: &Services,
     session: &Session,
     mut failure: Failure,

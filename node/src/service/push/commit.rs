@@ -5,37 +5,60 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Instant;
 
 use attic_store::{AssembleResult, ChunkId, ImportError, PathInfo, StorePathHash};
+use tokio::sync::Semaphore;
 
 use crate::api::failure::Failure;
 use crate::api::wire::PossessionHasher;
 use crate::api::{CommitOutcome, CommitPath, CommitResult};
-use crate::auth::Caller;
-use crate::caches::Cache;
-use crate::caches::publish::PathArrival;
-use crate::caches::publish_error::PublishError;
-use crate::service::Services;
-use crate::service::push::chunks::must_prove;
+use crate::caches::publish::{PathArrival, PublishResult};
+use crate::service::push::chunks::{flag_if_full, must_prove};
 use crate::service::push::plan::is_unannounceable;
 use crate::service::push::quarantine::QuarantineCheck;
-use crate::service::push::signing::LocalPublishOutcome;
+use crate::service::push::{Publication, PublicationState, Push, acquire};
 use crate::service::state::push_sessions::Session;
 use crate::service::state::push_sessions::commits::CommittedPath;
 use crate::sys::log::chain;
+use crate::sys::task::blocking;
 
-/// Carries out one commit request: call `assemble_all`, wait if another member has to sign, then `merge_results`.
-#[derive(Clone)]
-pub(crate) struct PushCommitter {
-    pub(crate) services: Arc<Services>,
-    pub(crate) session: Arc<Session>,
-    pub(crate) caller: Caller,
-    pub(crate) cache: Arc<Cache>,
+/// Assembles and publishes the paths of one commit request. `commits` limits how many assemble at a time.
+///
+/// **Errors**: store errors, or no signer is available. The commit can then be retried.
+pub(crate) async fn commit_paths(
+    push: Push,
+    session: Arc<Session>,
+    paths: Vec<CommitPath>,
+    chunk_lists: Vec<Vec<ChunkId>>,
+    commits: &Semaphore,
+) -> Result<Vec<CommitResult>, Failure> {
+    // A retried commit waits at this lock for the first attempt, which holds it even if its client has disconnected.
+    let lock = match paths.first() {
+        Some(first) => Some(session.commits.begin(*first.info.path.hash()).await),
+        None => None,
+    };
+    let permit = acquire(commits).await;
+    let committer = PushCommitter { push, session };
+    let assembler = committer.clone();
+    let assembled = blocking(move || {
+        let _lock = lock;
+        let assembled = assembler.assemble_all(paths, &chunk_lists);
+        assembler.end_step(assembled)
+    });
+    let (checked, publication) = assembled.await?;
+    let published = committer.push.finish(publication, permit).await;
+    committer.end_step(committer.merge_results(checked, published))
 }
 
-pub(crate) struct CheckedUpload {
+#[derive(Clone)]
+struct PushCommitter {
+    push: Push,
+    session: Arc<Session>,
+}
+
+struct CheckedUpload {
     path: StorePathHash,
-    nar_size: u64,
     result: AssemblyResult,
 }
 
@@ -45,15 +68,15 @@ type AssemblyResult = Result<CommittedPath, CommitOutcome>;
 impl PushCommitter {
     /// Assembles every path, then publishes the valid ones in one commit. A rejected path also fails its referrers,
     /// but not earlier paths. The referrers of a path with missing chunks wait for the client's next commit.
-    pub(crate) fn assemble_all(
+    fn assemble_all(
         &self,
         paths: Vec<CommitPath>,
         chunk_lists: &[Vec<ChunkId>],
-    ) -> Result<(Vec<CheckedUpload>, LocalPublishOutcome), Failure> {
+    ) -> Result<(Vec<CheckedUpload>, Publication), Failure> {
         let mut checked = Vec::new();
         let mut valid = Vec::new();
-        let mut attribution = self.services.own_push(&self.caller);
-        let quarantines = QuarantineCheck::new(&self.services, &self.cache)?;
+        let mut attribution = self.push.attribution();
+        let quarantines = QuarantineCheck::new(&self.push.services, &self.push.cache)?;
         let mut refused = BTreeSet::new();
         let mut incomplete = BTreeSet::new();
         for (path, chunks) in paths.into_iter().zip(chunk_lists) {
@@ -71,6 +94,7 @@ impl PushCommitter {
             }
             if let Err(CommitOutcome::Rejected { .. }) = result {
                 refused.insert(path.info.path.clone());
+                self.push.count_refused();
             }
             if let Err(CommitOutcome::MissingChunks { .. }) = result {
                 incomplete.insert(path.info.path.clone());
@@ -86,16 +110,13 @@ impl PushCommitter {
             }
             checked.push(CheckedUpload {
                 path: *path.info.path.hash(),
-                nar_size: path.info.nar_size,
                 result,
             });
         }
-        let services = &self.services;
-        let caller = &self.caller;
-        let cache = &self.cache;
-        let publication =
-            services.publish_as(caller, cache, valid, PathArrival::Pushed, attribution);
-        if let LocalPublishOutcome::Done(published) = &publication {
+        let publication = self
+            .push
+            .publish_as(valid, PathArrival::Pushed, &attribution);
+        if let PublicationState::Done(published) = &publication.state {
             self.record_committed(&checked, published);
         }
         Ok((checked, publication))
@@ -114,7 +135,7 @@ impl PushCommitter {
     }
 
     /// Records published paths in the session, in case the commit is retried.
-    fn record_committed(&self, checked: &[CheckedUpload], published: &[Result<(), PublishError>]) {
+    fn record_committed(&self, checked: &[CheckedUpload], published: &[PublishResult]) {
         let valid = checked.iter().filter(|checked| checked.result.is_ok());
         for (checked, published) in valid.zip(published) {
             if let (Ok(committed), Ok(())) = (&checked.result, published) {
@@ -124,12 +145,10 @@ impl PushCommitter {
     }
 
     /// Merges the outcome of publishing the valid paths into the results.
-    ///
-    /// **Errors**: store errors, or no signer is available. The commit can then be retried.
-    pub(crate) fn merge_results(
+    fn merge_results(
         &self,
         mut checked: Vec<CheckedUpload>,
-        published: Vec<Result<(), PublishError>>,
+        published: Vec<PublishResult>,
     ) -> Result<Vec<CommitResult>, Failure> {
         self.record_committed(&checked, &published);
         let valid = checked.iter_mut().filter(|checked| checked.result.is_ok());
@@ -143,24 +162,30 @@ impl PushCommitter {
         Ok(checked.into_iter().map(|path| self.report(path)).collect())
     }
 
-    /// Counts a path in the metrics, and returns its result. `untold` means that the cluster cannot be told of it.
+    /// Returns a path's result. `untold` means that the cluster cannot be told of it.
     fn report(&self, checked: CheckedUpload) -> CommitResult {
-        let metrics = &self.services.local.metrics.push;
+        let Push {
+            services, cache, ..
+        } = &self.push;
         let path = checked.path;
-        let (Ok(outcome) | Err(outcome)) = checked.result.map(|nar| {
-            metrics.paths.inc();
-            metrics.nar_bytes.inc_by(checked.nar_size);
-            metrics.new_bytes.inc_by(nar.new_bytes);
-            CommitOutcome::Ok {
-                file_size: nar.file_size,
-                new_bytes: nar.new_bytes,
-                untold: is_unannounceable(&self.services, &self.cache, &path),
+        let outcome = match checked.result {
+            Ok(nar) => {
+                services.local.metrics.push.new_bytes.inc_by(nar.new_bytes);
+                CommitOutcome::Ok {
+                    file_size: nar.file_size,
+                    new_bytes: nar.new_bytes,
+                    untold: is_unannounceable(services, cache, &path),
+                }
             }
-        });
-        if let CommitOutcome::Rejected { .. } = outcome {
-            metrics.paths_refused.inc();
-        }
+            Err(outcome) => outcome,
+        };
         CommitResult { path, outcome }
+    }
+
+    /// Restarts the session's idle time. On a full disk, the session is flagged so that its chunks can be reclaimed.
+    fn end_step<T>(&self, outcome: Result<T, Failure>) -> Result<T, Failure> {
+        self.session.touch(Instant::now());
+        outcome.map_err(|failure| flag_if_full(&self.push.services, &self.session, failure))
     }
 
     /// Assembles the NAR from `path.listed` chunk ids sent earlier, then `chunks`. A full disk fails only this path.
@@ -170,7 +195,7 @@ impl PushCommitter {
         let nar = &path.info.nar_hash;
         // The response to an earlier commit of this path may have been lost.
         if let Some(committed) = session.commits.find(hash, nar)
-            && self.services.local.store.nar(nar)?.is_some()
+            && self.push.services.local.store.nar(nar)?.is_some()
         {
             return Ok(Ok(committed));
         }
@@ -180,7 +205,7 @@ impl PushCommitter {
             return Ok(rejected(format!("{listed} chunks of it were not listed")));
         }
         all.extend_from_slice(chunks);
-        if must_prove(&self.caller) {
+        if must_prove(&self.push.caller) {
             // `path.proof` is checked too late to hide which chunks are stored. So each chunk counts as missing unless
             // the client has uploaded it, or proven it on its own when it asked which chunks to send.
             let unproven = (0..).zip(&all).filter(|(_, id)| !session.has_proven(id));
@@ -201,7 +226,7 @@ impl PushCommitter {
     /// Assembles a path's NAR, and verifies its hash and `path.proof`: one keyed hash over all chunks not uploaded.
     fn assemble(&self, path: &CommitPath, chunks: &[ChunkId]) -> Result<AssemblyResult, Failure> {
         let session = &self.session;
-        let store = &self.services.local.store;
+        let store = &self.push.services.local.store;
         let mut possession = PossessionHasher::new(&session.challenge);
         let mut counted = BTreeSet::new();
         let mut new_bytes = 0;

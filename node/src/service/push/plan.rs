@@ -10,33 +10,60 @@ use attic_p2p::record::NarTag;
 use attic_store::chunker::ChunkerParams;
 use attic_store::{Store, StoreError, StorePathHash};
 use data_encoding::HEXLOWER;
+use tokio::sync::Semaphore;
 
 use crate::api::failure::Failure;
 use crate::api::quarantine::QuarantinedContents;
 use crate::api::{PlanPath, PlanRequest, PushPlanReply, SessionGrant};
 use crate::auth::Caller;
 use crate::caches::Cache;
+use crate::cluster::requests::countersign::reach_signer;
 use crate::cluster::requests::nix_store_access::is_removed;
-use crate::local_node::LocalNode;
 use crate::local_node::removals::QuarantineTimes;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::service::push::blocker::PushBlocker;
 use crate::service::push::chunks::{must_prove, why_full};
 use crate::service::push::own_builds::find_unreplicated;
-use crate::service::push::private;
 use crate::service::push::quarantine::QuarantineCheck;
+use crate::service::push::{Push, acquire, private};
 use crate::service::state::push_sessions::Session;
 use crate::sys::clock::unix_now;
+use crate::sys::task::blocking;
 
 /// Finds the missing paths of a plan, and grants a session if there are any. The paths that are present count as pushed
-/// again, which delays their expiry. [`PushPlanReply`] documents the rest of the reply. Blocks on the disk.
-pub(crate) fn plan_push(
-    services: &Services,
-    caller: &Caller,
-    cache: &Cache,
-    plan: &PlanRequest,
+/// again, which delays their expiry. [`PushPlanReply`] documents the rest of the reply.
+pub(crate) async fn plan_push(
+    push: Push,
+    plan: PlanRequest,
+    commits: &Semaphore,
 ) -> Result<PushPlanReply, Failure> {
+    // Finished downloads are stored first, so that the client does not send those paths again.
+    let paths = plan.paths.iter().map(|path| path.hash).collect();
+    push.services.store_downloads_of(paths).await;
+    // Without the cache's key, this node needs a member to sign. In a large cluster it has to dial one first.
+    if let Some(id) = push.cache.settings.shared_as
+        && let Some(cluster) = push.services.cluster.get()
+        && cluster.context.network.is_dialing_on_demand()
+        && cluster.context.is_keyless_writer(id)
+    {
+        reach_signer(&cluster.context, id).await;
+    }
+    // A recheck hashes the stored NARs to find corrupt ones, so it shares the limit of commits, which do the same.
+    let _permit = if plan.recheck {
+        Some(acquire(commits).await)
+    } else {
+        None
+    };
+    blocking(move || compare_with_cache(&push, &plan)).await
+}
+
+fn compare_with_cache(push: &Push, plan: &PlanRequest) -> Result<PushPlanReply, Failure> {
+    let Push {
+        services,
+        caller,
+        cache,
+    } = push;
     let local = &services.local;
     let check = QuarantineCheck::new(services, cache)?;
     let quarantines = check.find_among(&plan.paths)?;
@@ -44,32 +71,21 @@ pub(crate) fn plan_push(
     let mut paths = partition_paths(&local.store, job.as_ref(), plan, &quarantines, plan.recheck)?;
     if !plan.dry_run {
         let sizes = paths.absent.iter().filter_map(|path| path.nar_size);
-        services.free_space_for(sizes.fold(0, u64::saturating_add))?;
+        push.free_space(sizes.fold(0, u64::saturating_add))?;
     }
     let capacity = capacity_if_exceeded(&local.store, &paths.absent)?;
-    let quota_left = quota_left(local, cache, &paths)?;
-    let touch = |present: &[StorePathHash]| {
-        let now = unix_now();
-        for hash in present {
-            local.store.touch(&cache.name, hash, now);
-        }
-    };
-    // A removal cancels only the announcements that its author has seen, so a new one saves a present path from a
-    // concurrent removal. A path may be gone already, so this then sorts the paths again, without rehashing their NARs.
-    let reannounce = |present: &[StorePathHash]| -> Result<PathsByPresence, Failure> {
+    let quota_left = push.quota_left(&hashes(&paths.absent))?;
+    // A present path may be gone before it is renewed, so this sorts the paths again, without rehashing their NARs.
+    let renew = |present: &[StorePathHash]| -> Result<PathsByPresence, Failure> {
         if !plan.dry_run {
-            // The use is recorded first, because the announcement carries the time of the last use.
-            touch(present);
-            let mut push = services.own_push(caller);
-            push.references = plan.references.clone();
-            local.publisher.reannounce(cache, present, &push)?;
+            push.renew(present, plan.references.clone())?;
         }
         let split = partition_paths(&local.store, job.as_ref(), plan, &quarantines, false)?;
         Ok(split)
     };
     // With nothing to send, that happens at once. Otherwise it waits until a lease protects the present paths.
     if paths.absent.is_empty() {
-        paths = reannounce(&hashes(&paths.present))?;
+        paths = renew(&hashes(&paths.present))?;
     }
     let mut granted = None;
     if !paths.absent.is_empty() {
@@ -80,9 +96,9 @@ pub(crate) fn plan_push(
             // This push must not evict the present paths or their references.
             let nars = paths.present.iter().map(|path| path.nar_hash);
             local.store.retain_nars(&session.lease, nars);
-            touch(&hashes(&paths.present));
+            push.touch(&hashes(&paths.present));
             // This also finds the paths that were evicted before the lease protected them.
-            paths = reannounce(&hashes(&paths.present))?;
+            paths = renew(&hashes(&paths.present))?;
         }
     }
     // The paths that a CI job leaves to other members still count as used, so that they do not expire.
@@ -313,21 +329,6 @@ fn capacity_if_exceeded(store: &Store, absent: &[&PlanPath]) -> Result<Option<u6
     };
     let capacity = store.capacity_for(largest)?;
     Ok((capacity < largest).then_some(capacity))
-}
-
-/// NAR bytes available to the absent paths under the cache's quota, if any, including those of paths they replace.
-fn quota_left(
-    local: &LocalNode,
-    cache: &Cache,
-    paths: &PathsByPresence,
-) -> Result<Option<u64>, StoreError> {
-    let Some(mut left) = local.publisher.quota_left(cache)? else {
-        return Ok(None);
-    };
-    for path in &paths.absent {
-        left = left.saturating_add(local.store.nar_bytes_of(&cache.name, &path.hash)?);
-    }
-    Ok(Some(left))
 }
 
 /// Continues the session `opened` if it belongs to this cache and has not ended. Otherwise opens a new one.

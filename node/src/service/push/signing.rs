@@ -40,145 +40,13 @@ use crate::caches::signatures::{check_required, is_signed};
 use crate::caches::{Cache, SharedCache};
 use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::query::{PeerQuery, SignReply, SignRequest};
-use crate::service::Services;
 use crate::service::access::member_rights;
 use crate::service::cluster::Cluster;
 use crate::sys::clock::unix_now;
 use crate::sys::task::blocking;
 
-#[must_use = "paths that need remote signing are not published yet"]
-pub(crate) enum LocalPublishOutcome {
-    /// The local results, in input order.
-    Done(Vec<Result<(), PublishError>>),
-    /// Another node must sign the paths first.
-    Unsigned(Box<RemoteSigningJob>, Vec<PathInfo>),
-}
-
-impl LocalPublishOutcome {
-    /// The result for each path, in input order. Waits for the signers, so the caller must hold nothing that other
-    /// tasks wait for. Signing starts at the first poll and continues if the future is dropped.
-    pub(crate) async fn results(self) -> Vec<Result<(), PublishError>> {
-        match self {
-            Self::Done(results) => results,
-            Self::Unsigned(signing, infos) => signing.results(infos).await,
-        }
-    }
-}
-
-impl Services {
-    /// Awaits the results, then tells distant members of the push, so that their lookups need not wait for gossip.
-    pub(crate) async fn finish_push(
-        &self,
-        publishing: LocalPublishOutcome,
-    ) -> Vec<Result<(), PublishError>> {
-        let results = publishing.results().await;
-        if let Some(cluster) = self.cluster.get() {
-            cluster.finder.notices.notify_watchers().await;
-        }
-        results
-    }
-
-    /// Publishes the caller's paths like [`Publisher::publish`](crate::caches::publish::Publisher::publish). Without
-    /// the cache's key, defers to other members. Blocks, but never on another node.
-    pub(crate) fn publish(
-        self: &Arc<Self>,
-        caller: &Caller,
-        cache: &Arc<Cache>,
-        infos: Vec<PathInfo>,
-        arrival: PathArrival,
-    ) -> LocalPublishOutcome {
-        self.publish_as(caller, cache, infos, arrival, self.own_push(caller))
-    }
-
-    /// Like [`publish`](Self::publish). `push` has the client's build times, and the paths that it has only fetched.
-    pub(crate) fn publish_as(
-        self: &Arc<Self>,
-        caller: &Caller,
-        cache: &Arc<Cache>,
-        infos: Vec<PathInfo>,
-        arrival: PathArrival,
-        push: PushAttribution,
-    ) -> LocalPublishOutcome {
-        // This check reserves nothing, or other pushes would have to wait for this one's signer. Concurrent pushes that
-        // are signed remotely may therefore exceed the quota together. Local publishing checks it again.
-        let checked = self.local.publisher.check_quota(cache, &infos);
-        let checked = checked.and_then(|()| self.record_pusher(caller, cache, &infos));
-        if let Err(error) = checked {
-            return LocalPublishOutcome::Done(vec![Err(error); infos.len()]);
-        }
-        for info in &infos {
-            self.recent_pushes.record(cache, *info.path.hash());
-        }
-        match self.as_shared(cache) {
-            Some((shared, cluster)) if needs_signer(caller, &shared, &cluster, &infos) => {
-                let store = &self.local.store;
-                let lease = self.local.store.lease();
-                store.retain_nars(&lease, infos.iter().map(|info| info.nar_hash));
-                // Use the stored sizes, not the claimed ones.
-                let stored = |info: &PathInfo| Some(store.nar(&info.nar_hash).ok()??.nar_size);
-                let nar_bytes: u64 = infos.iter().filter_map(stored).sum();
-                let signing = RemoteSigningJob {
-                    token: token_to_show(caller, &shared, &cluster),
-                    cluster,
-                    cache: shared,
-                    replaces: arrival == PathArrival::Pushed,
-                    lease,
-                    push,
-                    time_max: TIME_MIN + Duration::from_secs(nar_bytes / RATE_MIN),
-                };
-                LocalPublishOutcome::Unsigned(Box::new(signing), infos)
-            }
-            _ => {
-                let publisher = &self.local.publisher;
-                let results = publisher.publish_with_pusher(cache, infos, arrival, Some(&push));
-                // An uploaded link to debug info may be waiting for one of these paths.
-                self.local.unattached_uploads.on_path_added();
-                LocalPublishOutcome::Done(results)
-            }
-        }
-    }
-}
-
-/// Whether another member must sign. The admin needs none for paths that already have the cache's signature.
-fn needs_signer(
-    caller: &Caller,
-    cache: &SharedCache,
-    cluster: &Cluster,
-    infos: &[PathInfo],
-) -> bool {
-    if cache.secret.is_some() {
-        return false;
-    }
-    match caller {
-        Caller::Token(_) => true,
-        Caller::Admin => {
-            member_rights(cluster.context.me, cluster, cache.id).push
-                && infos.iter().any(|info| !is_signed(cache, info))
-        }
-        Caller::Anonymous | Caller::Invalid(_) => false,
-    }
-}
-
-/// Returns the token to forward. One that grants more than writing this cache may go only to its issuer (`shown_to`).
-/// A member with `--no-key` avoids that limit: it forwards none, and requests the signature by its own right to write.
-fn token_to_show(
-    caller: &Caller,
-    cache: &SharedCache,
-    cluster: &Cluster,
-) -> Option<Box<AuthToken>> {
-    let Caller::Token(token) = caller else {
-        return None;
-    };
-    if cluster.context.is_keyless_writer(cache.id)
-        && !grants_only_writing(&token.caches, &cache.name)
-    {
-        return None;
-    }
-    Some(token.clone())
-}
-
 /// One caller's request for remote signing.
-pub(crate) struct RemoteSigningJob {
+pub(super) struct RemoteSigningJob {
     cluster: Arc<Cluster>,
     cache: SharedCache,
     /// `None` if this node requests the signatures by its own right.
@@ -195,8 +63,38 @@ pub(crate) struct RemoteSigningJob {
 type PathWithPosition = (usize, PathInfo);
 
 impl RemoteSigningJob {
+    /// Prepares the signing of paths whose NARs are stored. Returns `None` if this node can publish them itself. Blocks
+    /// on the disk.
+    pub(super) fn if_needed(
+        caller: &Caller,
+        cache: SharedCache,
+        cluster: Arc<Cluster>,
+        infos: &[PathInfo],
+        arrival: PathArrival,
+        push: &PushAttribution,
+    ) -> Option<Self> {
+        if !needs_signer(caller, &cache, &cluster, infos) {
+            return None;
+        }
+        let store = &cluster.context.local.store;
+        let lease = store.lease();
+        store.retain_nars(&lease, infos.iter().map(|info| info.nar_hash));
+        // Use the stored sizes, not the claimed ones.
+        let stored = |info: &PathInfo| Some(store.nar(&info.nar_hash).ok()??.nar_size);
+        let nar_bytes: u64 = infos.iter().filter_map(stored).sum();
+        Some(Self {
+            token: token_to_show(caller, &cache, &cluster),
+            cluster,
+            cache,
+            replaces: arrival == PathArrival::Pushed,
+            lease,
+            push: push.clone(),
+            time_max: TIME_MIN + Duration::from_secs(nar_bytes / RATE_MIN),
+        })
+    }
+
     /// Signs in a task of the cluster, so that a client that times out and retries keeps the progress.
-    async fn results(self, infos: Vec<PathInfo>) -> Vec<Result<(), PublishError>> {
+    pub(super) async fn results(self, infos: Vec<PathInfo>) -> Vec<Result<(), PublishError>> {
         let cluster = Arc::clone(&self.cluster);
         let count = infos.len();
         let not_now = |why: &str| vec![Err(PublishError::SignerUnavailable(why.to_owned())); count];
@@ -436,6 +334,44 @@ impl RemoteSigningJob {
             "; a token that grants more rights is shown only to the node that issued it"
         }
     }
+}
+
+/// Whether another member must sign. The admin needs none for paths that already have the cache's signature.
+fn needs_signer(
+    caller: &Caller,
+    cache: &SharedCache,
+    cluster: &Cluster,
+    infos: &[PathInfo],
+) -> bool {
+    if cache.secret.is_some() {
+        return false;
+    }
+    match caller {
+        Caller::Token(_) => true,
+        Caller::Admin => {
+            member_rights(cluster.context.me, cluster, cache.id).push
+                && infos.iter().any(|info| !is_signed(cache, info))
+        }
+        Caller::Anonymous | Caller::Invalid(_) => false,
+    }
+}
+
+/// Returns the token to forward. One that grants more than writing this cache may go only to its issuer (`shown_to`).
+/// A member with `--no-key` avoids that limit: it forwards none, and requests the signature by its own right to write.
+fn token_to_show(
+    caller: &Caller,
+    cache: &SharedCache,
+    cluster: &Cluster,
+) -> Option<Box<AuthToken>> {
+    let Caller::Token(token) = caller else {
+        return None;
+    };
+    if cluster.context.is_keyless_writer(cache.id)
+        && !grants_only_writing(&token.caches, &cache.name)
+    {
+        return None;
+    }
+    Some(token.clone())
 }
 
 /// Accepts a signer's record if it matches `requested` and is signed by a key of the cache. Different

@@ -1,78 +1,36 @@
-//! Stores the NARs that `nix copy` uploads, and keeps the cluster from removing the references of an uploaded path.
+//! Takes the uploads of `nix copy`: a NAR, later the narinfo that publishes its path, and small objects such as logs.
 
 use std::collections::BTreeSet;
 use std::io::Read;
+use std::sync::Arc;
 use std::time::Instant;
 
 use attic_store::record::UploadName;
-use attic_store::{FileHash, ImportError, Sha256, StorePathHash};
+use attic_store::{FileHash, ImportError, NarHash, NarInfo, Sha256, StorePathHash};
+use tokio::sync::SemaphorePermit;
 
 use crate::api::ErrorKind;
 use crate::api::failure::Failure;
-use crate::auth::Caller;
-use crate::caches::Cache;
+use crate::caches::blob::{BlobKey, BlobKind};
 use crate::caches::nar_file::{NarFileName, NarSuffix};
+use crate::caches::publish::PathArrival;
 use crate::caches::publish_error::PublishError;
-use crate::caches::push::PushAttribution;
-use crate::local_node::LocalNode;
-use crate::service::Services;
+use crate::fetch::download::spec::NarEncoding;
+use crate::fetch::resolve::NarQuery;
+use crate::service::errors::no_such_cache;
+use crate::service::push::{Publication, Push};
 use crate::sys::decode::{ContentEncoding, Decoder, MAGIC_LEN};
 use crate::sys::pipe::BodyReader;
-
-impl Services {
-    /// Tells the cluster again of the closure of a newly uploaded path. Nix does not push paths that it finds here, and
-    /// a peer unaware of the new path may have removed its references. Paths in `recently_announced` are skipped. This
-    /// blocks.
-    pub(crate) fn reannounce_references(
-        &self,
-        caller: &Caller,
-        cache: &Cache,
-        path: StorePathHash,
-        references: Vec<StorePathHash>,
-    ) -> Result<(), Failure> {
-        if cache.settings.shared_as.is_none() {
-            return Ok(());
-        }
-        let now = Instant::now();
-        let recent = || self.recently_announced.lock();
-        let mut seen = BTreeSet::from([path]);
-        let mut left = references;
-        let mut due = Vec::new();
-        while let Some(hash) = left.pop() {
-            if !seen.insert(hash) || recent().find(&(cache.serial, hash), now).is_some() {
-                continue;
-            }
-            if let Some(row) = self.local.store.path(&cache.name, &hash)? {
-                left.extend(row.info.references.iter().map(|path| *path.hash()));
-                due.push(hash);
-            }
-        }
-        if !due.is_empty() {
-            let push = PushAttribution {
-                references: due.iter().copied().collect(),
-                ..self.own_push(caller)
-            };
-            self.local.publisher.reannounce(cache, &due, &push)?;
-        }
-        for hash in due.into_iter().chain([path]) {
-            recent().insert((cache.serial, hash), (), 1, now);
-        }
-        Ok(())
-    }
-
-    pub(crate) fn count_refused_path(&self) {
-        self.local.metrics.push.paths_refused.inc();
-    }
-}
+use crate::sys::task::blocking;
 
 /// Imports an uploaded NAR, and once the full body hashes to its file name, records that name for the narinfo that
-/// follows. Refuses a NAR over the remaining quota: it could never be published, yet would evict other paths.
+/// follows. Blocks on the disk.
 pub(crate) fn store_nar(
-    local: &LocalNode,
-    cache: &Cache,
+    push: &Push,
     file: &NarFileName,
     body: &mut BodyReader,
 ) -> Result<(), Failure> {
+    let local = &push.services.local;
     let mut body = HashingBodyReader {
         inner: body,
         hasher: Sha256::default(),
@@ -82,20 +40,11 @@ pub(crate) fn store_nar(
     let read = body.by_ref().take(MAGIC_LEN as u64).read_to_end(&mut start);
     read.map_err(ImportError::Source)?;
     let encoding = detect_encoding(&start, file.suffix)?;
-    let store = &local.store;
-    // The lease protects the imported data from garbage collection.
-    let lease = store.lease();
-    let left = local.publisher.quota_left(cache)?.unwrap_or(u64::MAX);
+    let lease = local.store.lease();
     let imported = {
         let compressed = std::io::BufReader::with_capacity(READ_LEN, start.chain(&mut body));
         let plain = Decoder::new(encoding, compressed).map_err(Failure::internal)?;
-        // One byte more than the quota has left may be read. If the limit then falls to 0, the NAR is too large.
-        let mut plain = plain.take(left.saturating_add(1));
-        let imported = store.import(&lease, &mut plain);
-        if let (Some(quota), 0) = (cache.settings.quota, plain.limit()) {
-            return Err(PublishError::Quota(cache.name.clone(), quota).into());
-        }
-        imported?
+        push.import(&lease, plain, &[])?
     };
     // Brotli stops at the end of its stream; the hash must cover trailing bytes too.
     std::io::copy(&mut body, &mut std::io::sink()).map_err(ImportError::Source)?;
@@ -104,8 +53,8 @@ pub(crate) fn store_nar(
         let message = "the file's hash is not that of its name";
         return Err(Failure::bad_request(message));
     }
-    store.set_upload_name(UploadName {
-        cache: cache.name.clone(),
+    local.store.set_upload_name(UploadName {
+        cache: push.cache.name.clone(),
         file: file.to_string(),
         nar_hash: imported.nar_hash,
         body_hash,
@@ -113,6 +62,108 @@ pub(crate) fn store_nar(
     })?;
     local.metrics.push.received_bytes.inc_by(body.len);
     local.metrics.push.new_bytes.inc_by(imported.new_bytes);
+    Ok(())
+}
+
+/// Checks a narinfo against its uploaded NAR, and publishes the path.
+pub(crate) async fn publish_narinfo(
+    push: Push,
+    narinfo: NarInfo,
+    permit: SemaphorePermit<'_>,
+) -> Result<(), Failure> {
+    let info = &narinfo.info;
+    let hash = *info.path.hash();
+    let query = NarQuery {
+        cache: Arc::clone(&push.cache),
+        nar: info.nar_hash,
+        path: Some(hash),
+        encoding: NarEncoding::Plain,
+    };
+    let mut checked = check_and_publish(push.clone(), narinfo.clone(), None).await;
+    // Nix sends no NAR for a narinfo that the cache has served, as in `nix store sign`, so the node fetches it itself.
+    if matches!(checked, Err(PublishError::NarAbsent))
+        && let Some(_handle) = push.services.resolver.store_nar(&query).await
+    {
+        checked = check_and_publish(push.clone(), narinfo.clone(), Some(query.nar)).await;
+    }
+    let publication = checked.inspect_err(|_| push.count_refused())?;
+    for result in push.finish(publication, permit).await {
+        result?;
+    }
+    let references: Vec<_> = info.references.iter().map(|path| *path.hash()).collect();
+    blocking(move || reannounce_references(&push, hash, references)).await
+}
+
+/// `fetched` is the NAR that this node has fetched in place of an upload.
+async fn check_and_publish(
+    push: Push,
+    narinfo: NarInfo,
+    fetched: Option<NarHash>,
+) -> Result<Publication, PublishError> {
+    blocking(move || {
+        let publisher = &push.services.local.publisher;
+        publisher.check_upload(&push.cache, &narinfo, fetched)?;
+        Ok(push.publish(vec![narinfo.info], PathArrival::Put))
+    })
+    .await
+}
+
+/// Tells the cluster again of the closure of a newly uploaded path. Nix does not push paths that it finds here, and a
+/// peer unaware of the new path may have removed its references. Paths in `recently_announced` are skipped.
+fn reannounce_references(
+    push: &Push,
+    path: StorePathHash,
+    references: Vec<StorePathHash>,
+) -> Result<(), Failure> {
+    let Push {
+        services, cache, ..
+    } = push;
+    if cache.settings.shared_as.is_none() {
+        return Ok(());
+    }
+    let now = Instant::now();
+    let recent = || services.recently_announced.lock();
+    let mut seen = BTreeSet::from([path]);
+    let mut left = references;
+    let mut due = Vec::new();
+    while let Some(hash) = left.pop() {
+        if !seen.insert(hash) || recent().find(&(cache.serial, hash), now).is_some() {
+            continue;
+        }
+        if let Some(row) = services.local.store.path(&cache.name, &hash)? {
+            left.extend(row.info.references.iter().map(|path| *path.hash()));
+            due.push(hash);
+        }
+    }
+    if !due.is_empty() {
+        push.reannounce(&due, due.iter().copied().collect())?;
+    }
+    for hash in due.into_iter().chain([path]) {
+        recent().insert((cache.serial, hash), (), 1, now);
+    }
+    Ok(())
+}
+
+/// Stores a build log, realisation or debug link, and wakes the job that finds the store path to which it belongs.
+/// Blocks on the disk.
+pub(crate) fn store_blob(push: &Push, key: &BlobKey, bytes: &[u8]) -> Result<(), Failure> {
+    let Push {
+        services, cache, ..
+    } = push;
+    key.check(bytes).map_err(Failure::bad_request)?;
+    let put = || {
+        services
+            .local
+            .store
+            .put_blob(&cache.name, &key.store_key(), bytes)
+    };
+    let stored = cache.lifecycle.while_alive(put);
+    stored.ok_or_else(no_such_cache)??;
+    let uploads = &services.local.unattached_uploads;
+    if key.kind == BlobKind::DebugInfo {
+        uploads.on_link_added(cache.serial, key.store_key());
+    }
+    uploads.request_search();
     Ok(())
 }
 

@@ -20,6 +20,7 @@ use crate::auth::Caller;
 use crate::caches::publish::PathArrival;
 use crate::caches::publish_error::PublishError;
 use crate::service::Services;
+use crate::service::push::Push;
 use crate::testing::InProcessNode;
 use crate::tests::member::TestMember;
 use crate::tests::world::{import, until};
@@ -404,7 +405,7 @@ async fn push(to: &TestMember, cache: &str, info: &PathInfo) -> Result<(), Publi
     let publishing = to.run_blocking(move |_| {
         let lease = services.local.store.lease();
         import(&services.local.store, &lease, &contents(info.path.hash()));
-        services.publish(&Caller::Admin, &cache, vec![info], PathArrival::Pushed)
+        Push::new(&services, Caller::Admin, cache).publish(vec![info], PathArrival::Pushed)
     });
     publishing.await.results().await.remove(0)
 }

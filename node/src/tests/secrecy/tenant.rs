@@ -14,6 +14,7 @@ use super::VAULT;
 use super::builder::{FakeNixStore, LONG_DEADLINE};
 use crate::api::{CacheView, PrivatePathsReport};
 use crate::caches::publish::PathArrival;
+use crate::service::push::Push;
 use crate::sys::random::random;
 use crate::testing::TestResponse;
 use crate::tests::member::TestMember;
@@ -112,7 +113,7 @@ impl TeamFixture {
             };
             let nar = import(&services.local.store, &lease, contents);
             let info = path_info(hash, nar.nar, nar.nar_size);
-            services.publish(&caller, &cache, vec![info], PathArrival::Pushed)
+            Push::new(&services, caller, cache).publish(vec![info], PathArrival::Pushed)
         });
         publishing.await.results().await.remove(0).unwrap();
     }
