@@ -313,12 +313,11 @@ async fn read(server: &Arc<HttpServer>, target: &str, head: &Parts) -> (Route, R
         return (Route::Other, not_found());
     };
     let found = server.local.caches.find(cache);
-    // A missing cache is treated like a private one.
-    let public = found.as_ref().filter(|cache| cache.settings.public);
-    let guarded = public.filter(|cache| server.is_guarded(cache, &head.headers));
+    let guarded = found
+        .as_ref()
+        .filter(|cache| server.is_guarded(cache, &head.headers));
     let is_guarded = guarded.is_some();
-    let is_open = public.is_some() && !is_guarded;
-    if !is_open && !server.rights(&head.headers, cache).pull {
+    if !server.may_serve(cache, &head.headers) {
         if let Some(cache) = guarded {
             server.services.count_refused_read(&cache.name);
         }

@@ -170,7 +170,7 @@ fn has_right(
     let rights = server.services.rights(caller, name);
     Some(match (method.as_str(), route) {
         // Anyone who may read a cache may see its settings, and request a sample path to test substitution.
-        ("GET", "") | ("POST", "sample") => rights.pull || server.is_open(name, headers),
+        ("GET", "") | ("POST", "sample") => server.may_serve(name, headers),
         ("GET", "paths" | "lifetimes" | "search") => rights.pull,
         ("GET", _) if is_diagnostic_route(route) => rights.pull,
         ("POST", "remove") => rights.delete,
@@ -468,7 +468,7 @@ async fn pins(
     name: Path<String>,
 ) -> ApiResult<Vec<PinView>> {
     let cache = server.cache(&name)?;
-    let may_read = cache.settings.public || server.services.rights(&caller, &name).pull;
+    let may_read = server.services.may_read(&caller, &cache);
     let mut pins = try_blocking(move || Ok(server.services.pins(&cache, None)?)).await?;
     if caller != Caller::Admin {
         // Others see only the pins that are published to the cache's readers.

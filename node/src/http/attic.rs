@@ -65,8 +65,6 @@ impl IntoResponse for AtticFailure {
 }
 
 /// Checks that the caller has `right` on the cache `name`.
-///
-/// **Errors**: 401 without any right on the cache. With only other rights, 404 if the cache is missing, else 403.
 fn check(
     server: &HttpServer,
     caller: &Caller,
@@ -77,10 +75,15 @@ fn check(
     if right(&rights) {
         return Ok(());
     }
-    if rights.has_any() {
-        server.cache(name)?;
+    Err(refusal(server, name, &rights))
+}
+
+/// A 401 without any right on the cache. With only other rights, a 404 if the cache is missing, else a 403.
+fn refusal(server: &HttpServer, name: &str, rights: &Rights) -> Failure {
+    match server.cache(name) {
+        Err(missing) if rights.has_any() => missing,
+        Ok(_) | Err(_) => access_denied(rights),
     }
-    Err(access_denied(&rights))
 }
 
 type RightSelector = fn(&Rights) -> bool;
@@ -305,9 +308,8 @@ fn config(
     name: &str,
     headers: &HeaderMap,
 ) -> Result<CacheConfigReply, AtticFailure> {
-    if !server.is_open(name, headers) {
-        let caller = authenticate(server, headers);
-        check(server, &caller, name, |rights| rights.pull)?;
+    if !server.may_serve(name, headers) {
+        return Err(refusal(server, name, &server.rights(headers, name)).into());
     }
     let view = server.cache(name)?.view();
     Ok(CacheConfigReply::new(view, &base_url(server, headers)))

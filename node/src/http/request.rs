@@ -58,6 +58,12 @@ impl HttpServer {
         find_cache(&self.services, &parse_name(name)?)
     }
 
+    /// Whether a request may get a cache's objects and settings. Unlike `Services::may_read`, this needs a token for a
+    /// public cache that [is guarded](Self::is_guarded). A missing cache is treated like a private one.
+    pub(super) fn may_serve(&self, name: &str, headers: &HeaderMap) -> bool {
+        self.is_open(name, headers) || self.rights(headers, name).pull
+    }
+
     /// Whether a request may read a cache without a token.
     pub(super) fn is_open(&self, name: &str, headers: &HeaderMap) -> bool {
         let cache = self.local.caches.find(name);

@@ -58,7 +58,7 @@ pub(crate) async fn roll_back(
     name: String,
 ) -> Result<PinView, Failure> {
     let is_admin = *caller == Caller::Admin;
-    let may_read = cache.settings.public || services.rights(caller, cache.name.as_str()).pull;
+    let may_read = services.may_read(caller, &cache);
     let pinned_cache = Arc::clone(&cache);
     let revisions = services.blocking(move |services| revisions(services, &pinned_cache, &name));
     let mut visible = revisions

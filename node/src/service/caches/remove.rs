@@ -60,7 +60,7 @@ pub(crate) fn remove_paths(
         reply.absent_quarantined = true;
     }
     reply.shared = services.as_shared(cache).is_some();
-    if cache.settings.public || services.rights(caller, cache.name.as_str()).pull {
+    if services.may_read(caller, cache) {
         // Only readers learn of referrers. Errors are ignored, because removing must work on a damaged store too.
         reply.needed_by =
             referrers(services, cache, &to_remove.iter().copied().collect()).unwrap_or_default();
@@ -218,7 +218,7 @@ fn pinned_paths(
     cache: &Cache,
 ) -> Result<BTreeMap<StorePathHash, String>, StoreError> {
     let mut pinned = BTreeMap::new();
-    let may_read = cache.settings.public || services.rights(caller, cache.name.as_str()).pull;
+    let may_read = services.may_read(caller, cache);
     let mut pins = services.pins(cache, None)?;
     // Published pins come first, so that a path with several pins gets one whose name may be shown.
     pins.sort_by_key(|pin| !pin.published);

@@ -14,8 +14,7 @@ pub(crate) fn record_uses(
 ) -> Result<(), StoreError> {
     let local = &services.local;
     for cache in local.caches.snapshot().values() {
-        let rights = services.rights(caller, cache.name.as_str());
-        if !(cache.settings.public || rights.pull || rights.push) {
+        if !services.may_read(caller, cache) && !services.rights(caller, cache.name.as_str()).push {
             continue;
         }
         let shared = services.as_shared(cache);
