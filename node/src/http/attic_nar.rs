@@ -6,8 +6,7 @@
 use std::sync::Arc;
 
 use attic_store::narinfo::Compression;
-use attic_store::record::UploadName;
-use attic_store::{FileHash, NarHash, StorePathHash};
+use attic_store::{NarHash, StorePathHash};
 use axum::extract::{Path, Request};
 use hyper::http::request::Parts;
 use hyper::{Method, Response, StatusCode};
@@ -23,7 +22,8 @@ use crate::http::nar::{self, NarTarget};
 use crate::http::recompress::recompressed_response;
 use crate::http::request::AppState;
 use crate::http::state::HttpServer;
-use crate::service::errors::{no_such_cache, try_blocking};
+use crate::service::caches::attic_nars::{find_stored, record_compressions};
+use crate::sys::task::blocking;
 
 /// Serves a path's NAR under attic's URL for it.
 pub(super) async fn get_by_attic_url(
@@ -60,16 +60,7 @@ async fn find_attic_nar(
     path: StorePathHash,
 ) -> Option<(NarHash, Compression)> {
     let name = cache.name.clone();
-    let stored = server.read("nar", move |store| {
-        for compression in ATTIC_COMPRESSIONS {
-            let file = attic_upload_name(&path, compression);
-            if let Some(upload) = store.visible_upload(&name, &file)? {
-                return Ok(Some((upload.nar_hash, compression)));
-            }
-        }
-        let row = store.path(&name, &path)?;
-        Ok(row.map(|row| (row.info.nar_hash, Compression::Zstd)))
-    });
+    let stored = server.read("nar", move |store| find_stored(store, &name, &path));
     if let Some(found) = stored.await.ok()? {
         return Some(found);
     }
@@ -77,15 +68,7 @@ async fn find_attic_nar(
     Some((remote.info.nar_hash, Compression::Zstd))
 }
 
-/// The store maps the file names of uploads to NARs, and this made-up name records an imported NAR's compression there.
-fn attic_upload_name(path: &StorePathHash, compression: Compression) -> String {
-    format!("{path}.nar as {compression}")
-}
-
-/// Attic's compressions other than zstd.
-const ATTIC_COMPRESSIONS: [Compression; 3] = [Compression::None, Compression::Xz, Compression::Br];
-
-/// Records the compression in which attic served each imported path. Skips paths that are not in the cache.
+/// Records the compression in which attic served each imported path.
 pub(super) async fn record_attic_nars(
     server: AppState,
     name: Path<String>,
@@ -93,30 +76,7 @@ pub(super) async fn record_attic_nars(
 ) -> Result<StatusCode, Failure> {
     let nars: AtticNarCompressions = server.read_json_within(request, NARS_LEN_MAX).await?;
     let cache = server.cache(&name)?;
-    let record = move || -> Result<(), Failure> {
-        let mut names = Vec::new();
-        for (path, compression) in &nars.compressions {
-            let Some(row) = server.local.store.path(&cache.name, path)? else {
-                continue;
-            };
-            if !ATTIC_COMPRESSIONS.contains(compression) {
-                continue;
-            }
-            let nar_hash = row.info.nar_hash;
-            names.push(UploadName {
-                cache: cache.name.clone(),
-                file: attic_upload_name(path, *compression),
-                nar_hash,
-                // Placeholders: attic's original file is never requested.
-                body_hash: FileHash::from_bytes(*nar_hash.as_bytes()),
-                body_len: row.info.nar_size,
-            });
-        }
-        let record = || server.local.store.set_upload_names(names);
-        let recorded = cache.lifecycle.while_alive(record);
-        Ok(recorded.ok_or_else(no_such_cache)??)
-    };
-    try_blocking(record).await?;
+    blocking(move || record_compressions(&server.local.store, &cache, &nars)).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 

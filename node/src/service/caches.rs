@@ -1,5 +1,6 @@
 //! Operations on caches and on the paths in them.
 
+pub(crate) mod attic_nars;
 pub(crate) mod browse;
 pub(crate) mod lifetime;
 pub(crate) mod listing;
