@@ -162,6 +162,12 @@ impl PrivacyChecker {
         }
     }
 
+    /// Whether the paths that are requested from a cache may appear in the log and the status. Nix looks private paths
+    /// up in public caches too, so a node that knows of any private cache names none.
+    pub(crate) fn may_name_paths(&self, cache: &Cache) -> bool {
+        cache.settings.public && !self.has_private_history()
+    }
+
     /// Whether this node has ever had a private cache. If not, no privacy check reads the disk.
     pub(crate) fn has_private_history(&self) -> bool {
         let caches = &self.publisher.caches;

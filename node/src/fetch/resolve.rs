@@ -21,6 +21,7 @@ use crate::caches::Cache;
 use crate::caches::samples::SamplePaths;
 use crate::cluster::directory::view::DirectoryView;
 use crate::cluster::exchange::bucket::BUCKET;
+use crate::cluster::network::names::NodeNames;
 use crate::cluster::slot::ClusterSlot;
 use crate::fetch::download::Downloads;
 use crate::fetch::download::error::DownloadError;
@@ -47,6 +48,7 @@ pub(crate) use crate::fetch::source::{NarQuery, RemotePath};
 pub(crate) mod delivery;
 pub(crate) mod hold;
 pub(crate) mod nar;
+pub(crate) mod request;
 
 /// Finds missing paths at the sources and starts their downloads, mainly for the HTTP handlers and the prefetcher.
 pub(crate) struct PathResolver {
@@ -64,11 +66,12 @@ pub(crate) struct ClusterSources {
     pub(crate) nix_stores: Arc<NixStoreSource>,
     pub(crate) races: RaceSourceFinder,
     pub(crate) held: HeldRequests,
+    pub(crate) names: Arc<NodeNames>,
 }
 
 impl ClusterSources {
     /// Returns the sources that a request for a path or a NAR may be waiting for, and the path if it is announced.
-    pub(crate) async fn find_awaited(
+    async fn find_awaited(
         &self,
         cache: CacheId,
         path: Option<StorePathHash>,

@@ -13,8 +13,8 @@ use thiserror::Error;
 
 use crate::fetch::download::error::DownloadError;
 use crate::fetch::resolve::delivery::RemoteNarReader;
+use crate::fetch::resolve::request::SourceRequest;
 use crate::http::connection::RequestGuard;
-use crate::http::hold::SourceRequest;
 use crate::http::state::HttpServer;
 use crate::http::stored_nar::StoredNarReader;
 use crate::metrics::Origin;

@@ -31,13 +31,14 @@ use crate::caches::nar_file::{NarFileName, NarSuffix};
 use crate::fetch::download::progress::ProgressClock;
 use crate::fetch::download::spec::{DownloadSpec, NarEncoding};
 use crate::fetch::resolve::nar::{NarSearch, ResolvedNar};
+use crate::fetch::resolve::request::SourceRequest;
 use crate::fetch::resolve::{EarlyDownload, Miss, NarQuery};
 use crate::http::body::{Body, NarBodyReader};
 use crate::http::client::{NixRequest, client_location};
 use crate::http::condition::{RangeSelection, select_range};
 use crate::http::error::{node_stops, not_found};
 use crate::http::headers::{NAR_TYPE, client_has_etag, etag, object_response};
-use crate::http::hold::{SourceRequest, prefers_no_wait};
+use crate::http::hold::{accompany, prefers_no_wait};
 use crate::http::recompress::recompressed_response;
 use crate::http::state::HttpServer;
 use crate::http::stored_nar::{MidResponseRepair, StoredNarReader, read_stored};
@@ -276,7 +277,7 @@ impl NarRequest<'_> {
         // This machine's Nix store may be a source too, but not for the local Nix, which asks only to repair that copy.
         let location = client_location(self.head);
         let request = SourceRequest {
-            server: Arc::clone(self.server),
+            resolver: Arc::clone(resolver),
             cache: Arc::clone(self.cache),
             path: self.path,
             nar: Some(nar),
@@ -288,7 +289,7 @@ impl NarRequest<'_> {
         } else {
             search.hold(prefetch).boxed()
         };
-        let resolved = match request.accompany(self.head, search).await {
+        let resolved = match accompany(self.head, &request, search).await {
             None => return Ok(node_stops()),
             // The stop itself cancels downloads.
             Some(Err(_) | Ok(ResolvedNar::Busy)) if resolver.downloads.is_closing() => {

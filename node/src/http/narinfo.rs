@@ -10,21 +10,19 @@ use attic_store::{FileHash, NarInfo, PathInfo, StoreError, StorePathHash};
 use hyper::header::{AUTHORIZATION, HeaderMap, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{Method, Request, Response, StatusCode};
-use tokio::time::{sleep, timeout};
 
-use crate::api::diagnosis::MissReason;
 use crate::caches::Cache;
 use crate::caches::nar_file::{NarFileName, NarSuffix};
 use crate::caches::narinfo_memory::RenderedNarinfo;
 use crate::fetch::download::progress::ProgressClock;
 use crate::fetch::download::spec::DownloadSpec;
-use crate::fetch::resolve::hold::{NARINFO_HOLD_MAX, RETRY_EVERY};
+use crate::fetch::resolve::request::SourceRequest;
 use crate::fetch::resolve::{ClientLocation, Miss};
 use crate::http::body::Body;
 use crate::http::client::{NixRequest, client_location, supports_zstd};
 use crate::http::error::{node_stops, not_found};
 use crate::http::headers::revalidated_response;
-use crate::http::hold::{SourceRequest, prefers_no_wait};
+use crate::http::hold::{accompany, prefers_no_wait};
 use crate::http::state::HttpServer;
 use crate::http::target::{CacheObject, RequestTarget};
 use crate::http::{SocketKind, check_request};
@@ -69,39 +67,19 @@ pub(crate) async fn get(
     hash: StorePathHash,
     head: &Parts,
 ) -> Response<Body> {
-    let mut reason = MissReason::NoReply;
-    let hold = async {
-        loop {
-            let miss = match find(server, &cache, hash, head).await {
-                Ok(response) => return Some(response),
-                Err(miss) => miss,
-            };
-            reason = miss.reason();
-            if !matches!(miss, Miss::NotYet(_)) || prefers_no_wait(head) {
-                return None;
-            }
-            sleep(RETRY_EVERY).await;
-            if server.services.resolver.downloads.is_closing() {
-                return Some(node_stops());
-            }
-        }
-    };
     let request = SourceRequest {
-        server: Arc::clone(server),
+        resolver: Arc::clone(&server.services.resolver),
         cache: Arc::clone(&cache),
         path: Some(hash),
         nar: None,
         clock: Arc::new(ProgressClock::started()),
     };
-    let Some(outcome) = request
-        .accompany(head, timeout(NARINFO_HOLD_MAX, hold))
-        .await
-    else {
-        return node_stops();
+    let search = request.hold_narinfo(|| find(server, &cache, hash, head));
+    let reason = match accompany(head, &request, search).await.flatten() {
+        Some(Ok(response)) => return response,
+        Some(Err(reason)) => reason,
+        None => return node_stops(),
     };
-    if let Ok(Some(response)) = outcome {
-        return response;
-    }
     server.local.metrics.narinfo_misses.inc();
     server.record_miss(Route::Narinfo, &cache, Some(hash), reason);
     not_found()
@@ -129,6 +107,9 @@ async fn find(
         && let Some(response) = from_store(server, cache, hash, head).await
     {
         return Ok(response);
+    }
+    if prefers_no_wait(head) {
+        return Err(Miss::Absent(miss.reason()));
     }
     Err(miss)
 }

@@ -53,12 +53,6 @@ impl HttpServer {
         })
     }
 
-    /// Whether the paths that are requested from a cache may appear in the log and the status. Nix looks private paths
-    /// up in public caches too, so a node that knows of any private cache names none.
-    pub(super) fn may_name_paths(&self, cache: &Cache) -> bool {
-        cache.settings.public && !self.local.privacy.has_private_history()
-    }
-
     /// Counts and logs a 404.
     pub(crate) fn record_miss(
         &self,
@@ -69,7 +63,7 @@ impl HttpServer {
     ) {
         self.local.metrics.misses(reason).inc();
         let public_path = || {
-            if self.may_name_paths(cache) {
+            if self.local.privacy.may_name_paths(cache) {
                 path.map(tracing::field::display)
             } else {
                 None

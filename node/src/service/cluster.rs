@@ -143,7 +143,8 @@ impl Cluster {
             let view = &started.context.view;
             view.bucket.get_or_init(|| Arc::clone(bucket));
         }
-        let (sources, progress) = build_sources(&started, bucket.clone(), resolver, &tasks);
+        let names = Arc::new(names);
+        let (sources, progress) = build_sources(&started, bucket.clone(), &names, resolver, &tasks);
         let StartedCluster {
             parts,
             context,
@@ -196,7 +197,6 @@ impl Cluster {
                 BucketCollector::new(Arc::new(uploader), checker, history, tasks.clone());
             Arc::new(collector)
         });
-        let names = Arc::new(names);
         let nix_stores = Arc::clone(&sources.nix_stores);
         let promiser = PromiseResponder::new(&parts, Arc::clone(paths), tasks.clone());
         let copier = AttachmentCopier::new(parts.attachments.clone(), tasks.clone());
@@ -261,22 +261,8 @@ impl Cluster {
         self.label_of(node).name.unwrap_or_else(|| node.to_string())
     }
 
-    /// Returns a member's name and version, as it reported them when connected. A large cluster dials members only on
-    /// demand, so for one without an open connection they come from its `contact` record in the logs.
     pub(crate) fn label_of(&self, node: NodeId) -> NodeLabel {
-        let reported = self.names.current_label(&self.context.network, node);
-        // A member that this node has never met is known only by its contact record.
-        let is_current = !self.context.network.is_dialing_on_demand() && reported.name.is_some();
-        if is_current || self.context.is_connected(&node) {
-            return reported;
-        }
-        match self.view.directory().contact(node) {
-            Some(contact) => NodeLabel {
-                last_seen: reported.last_seen,
-                ..NodeLabel::from_agent(&contact.agent)
-            },
-            None => reported,
-        }
+        self.names.member_label(&self.context, node)
     }
 
     pub(crate) fn paths(&self) -> &Arc<ClusterPathFetcher> {
@@ -392,6 +378,7 @@ fn open_files(
 fn build_sources(
     started: &StartedCluster,
     bucket: Option<Arc<SharedBucket>>,
+    names: &Arc<NodeNames>,
     resolver: &PathResolver,
     tasks: &ClusterTasks,
 ) -> (Arc<ClusterSources>, mpsc::Receiver<ProviderEvent>) {
@@ -447,6 +434,7 @@ fn build_sources(
         peers: Arc::new(PeerSource { finder, paths }),
         bucket: bucket_source,
         held: HeldRequests::default(),
+        names: Arc::clone(names),
         nix_stores,
     };
     (Arc::new(sources), progress)

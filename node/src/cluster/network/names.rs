@@ -10,6 +10,7 @@ use attic_p2p::network::{NetworkHandle, PeerInfo};
 use parking_lot::Mutex;
 
 use crate::config::value::{NAME_LEN_MAX, is_name_char};
+use crate::cluster::network::context::ClusterContext;
 use crate::sys::clock::unix_now;
 
 /// The labels of all known nodes, including offline ones. Status output reads them, and a job saves them to a file.
@@ -111,6 +112,24 @@ impl NodeNames {
         self.current_label(network, node)
             .name
             .unwrap_or_else(|| node.to_string())
+    }
+
+    /// Returns a member's name and version, as it reported them when connected. A large cluster dials members only on
+    /// demand, so for one without an open connection they come from its `contact` record in the logs.
+    pub(crate) fn member_label(&self, context: &ClusterContext, node: NodeId) -> NodeLabel {
+        let reported = self.current_label(&context.network, node);
+        // A member that this node has never met is known only by its contact record.
+        let is_current = !context.network.is_dialing_on_demand() && reported.name.is_some();
+        if is_current || context.is_connected(&node) {
+            return reported;
+        }
+        match context.view.directory().contact(node) {
+            Some(contact) => NodeLabel {
+                last_seen: reported.last_seen,
+                ..NodeLabel::from_agent(&contact.agent)
+            },
+            None => reported,
+        }
     }
 
     pub(crate) fn current_label(&self, network: &NetworkHandle, node: NodeId) -> NodeLabel {

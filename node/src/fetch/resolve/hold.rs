@@ -26,7 +26,7 @@ pub(crate) struct HeldRequest {
 
 impl HeldRequests {
     /// Lists a request until it is dropped. Returns whether it is the only one that waits for its sources.
-    pub(crate) fn add(&self, request: &Arc<HeldRequest>) -> bool {
+    pub(super) fn add(&self, request: &Arc<HeldRequest>) -> bool {
         let mut all = self.0.lock();
         all.retain(|other| other.strong_count() > 0);
         let mut others = all.iter().filter_map(Weak::upgrade);
@@ -53,11 +53,11 @@ impl HeldRequest {
 }
 
 /// How often the lookup of a held request is repeated.
-pub(crate) const RETRY_EVERY: Duration = Duration::from_millis(250);
+pub(super) const RETRY_EVERY: Duration = Duration::from_millis(250);
 /// A request is reported once it has made no progress for this long. A working source is never that slow to begin.
-pub(crate) const REPORT_AFTER: Duration = Duration::from_secs(3);
+pub(super) const REPORT_AFTER: Duration = Duration::from_secs(3);
 /// A narinfo request is held for less than [`OUTAGE_MAX`] in all, however many sources fail one after the other.
-pub(crate) const NARINFO_HOLD_MAX: Duration = OUTAGE_MAX.saturating_sub(RETRY_EVERY);
+pub(super) const NARINFO_HOLD_MAX: Duration = OUTAGE_MAX.saturating_sub(RETRY_EVERY);
 /// The longest wait for a NAR on a busy node. It is below the five minutes after which Nix gives a request up.
 pub(super) const NAR_HOLD_MAX: Duration = Duration::from_secs(240);
 
