@@ -314,6 +314,8 @@ pub enum BucketError {
     Unclear {
         operation: BucketOp,
         key: String,
+        /// The HTTP status, if the server has answered that it failed.
+        status: Option<u16>,
         reason: String,
     },
     #[error("object {key} ends at {len} bytes, wanted {wanted}")]
@@ -367,7 +369,13 @@ impl BucketError {
 
     /// Whether the server has answered a write with a status from 500 on. After a timeout, a retry would only wait again.
     fn is_server_error(&self) -> bool {
-        matches!(self, Self::Unclear { reason, .. } if reason.starts_with("status 5"))
+        matches!(
+            self,
+            Self::Unclear {
+                status: Some(500..),
+                ..
+            }
+        )
     }
 
     /// Whether the error is transient, so a later retry may succeed.
@@ -427,21 +435,23 @@ mod tests {
 
     #[tokio::test]
     async fn a_write_is_repeated_after_a_server_error_but_not_after_a_timeout() {
-        for (reason, failures, expected) in [
-            ("status 503, ServiceUnavailable", 2, Some(2)),
-            ("status 500", 9, None),
-            ("no answer in 20000 ms", 1, None),
+        for (status, failures, expected) in [
+            (Some(503), 2, Some(2)),
+            (Some(500), 9, None),
+            (Some(408), 1, None),
+            (None, 1, None),
         ] {
             let error = BucketError::Unclear {
                 operation: BucketOp::Put,
                 key: "check/1".to_owned(),
-                reason: reason.to_owned(),
+                status,
+                reason: String::new(),
             };
             let written = retry_under_new_key(|attempt| {
                 let outcome = (attempt >= failures).then_some(attempt);
                 std::future::ready(outcome.ok_or_else(|| error.clone()))
             });
-            assert_eq!(written.await.ok(), expected, "{reason}");
+            assert_eq!(written.await.ok(), expected, "{status:?}");
         }
     }
 

@@ -351,6 +351,7 @@ impl MemoryServerState {
         Err(BucketError::Unclear {
             operation,
             key: key.to_owned(),
+            status: None,
             reason: reason.to_owned(),
         })
     }

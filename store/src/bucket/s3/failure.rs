@@ -28,8 +28,10 @@ pub(super) enum AttemptFailure {
     BreakerOpen(String),
     /// Nothing was sent: there was no connection.
     NotSent(String),
-    /// The request was at least partly sent; the connection closed or the server failed.
+    /// The request was at least partly sent, and the connection closed.
     Broken(String),
+    /// The server has answered that it failed, which does not prove that the request had no effect.
+    Failed { status: u16, reason: String },
     /// The request was at least partly sent, and timed out.
     Timeout(String),
     Busy {
@@ -74,7 +76,10 @@ impl AttemptFailure {
     pub(super) fn may_be_applied(&self) -> bool {
         match self {
             Self::Busy { is_certain, .. } => !is_certain,
-            _ => matches!(self, Self::Timeout(_) | Self::Broken(_)),
+            _ => matches!(
+                self,
+                Self::Timeout(_) | Self::Broken(_) | Self::Failed { .. }
+            ),
         }
     }
 
@@ -84,6 +89,7 @@ impl AttemptFailure {
             Self::NotSent(reason)
             | Self::Timeout(reason)
             | Self::Broken(reason)
+            | Self::Failed { reason, .. }
             | Self::ShortBody(reason) => Some(reason),
             Self::BreakerOpen(_) | Self::Busy { .. } | Self::Permanent(_) => None,
         }
@@ -102,6 +108,10 @@ impl AttemptFailure {
     pub(super) fn error(self, target: S3ErrorContext<'_>, may_be_applied: bool) -> BucketError {
         let is_unclear = target.operation.is_write() && may_be_applied;
         let bucket = target.bucket.to_owned();
+        let status = match &self {
+            Self::Failed { status, .. } => Some(*status),
+            _ => None,
+        };
         let reason = match self {
             Self::Permanent(error) => return error,
             Self::ShortBody(reason) => return invalid_response(target, &reason),
@@ -110,12 +120,14 @@ impl AttemptFailure {
             Self::BreakerOpen(reason)
             | Self::NotSent(reason)
             | Self::Timeout(reason)
-            | Self::Broken(reason) => reason,
+            | Self::Broken(reason)
+            | Self::Failed { reason, .. } => reason,
         };
         if is_unclear {
             return BucketError::Unclear {
                 operation: target.operation,
                 key: target.key.to_owned(),
+                status,
                 reason,
             };
         }
@@ -246,7 +258,10 @@ fn classify(
         return BucketError::Full { bucket, reason }.into();
     }
     if response.status >= 500 || response.status == 408 || response.code == "RequestTimeout" {
-        return AttemptFailure::Broken(response.reason());
+        return AttemptFailure::Failed {
+            status: response.status,
+            reason: response.reason(),
+        };
     }
     if let Some(detail) = response.region_refusal() {
         return BucketError::WrongRegion { bucket, detail }.into();
@@ -449,6 +464,17 @@ mod tests {
             let outcome = outcome(operation, status, code, retry_after);
             assert_eq!(outcome, expected, "{operation} {status} {code}");
         }
+    }
+
+    #[test]
+    fn a_write_that_the_server_has_failed_keeps_the_status() {
+        let response = ErrorResponse {
+            status: 502,
+            ..ErrorResponse::default()
+        };
+        let target = target(BucketOp::Put);
+        let error = classify(target, None, &response).error(target, true);
+        assert!(error.is_server_error(), "{error:?}");
     }
 
     #[test]
