@@ -7,8 +7,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use attic_node_core::api::CacheView;
-use attic_node_core::api::inspect::Problem;
 use attic_node_core::api::inspect::Severity::{Error, Warning};
+use attic_node_core::api::inspect::{Problem, ProblemKind};
 use attic_node_core::config::nix_conf::{assignments, system_conf_dir};
 
 use crate::doctor::overrides;
@@ -181,19 +181,18 @@ pub(super) fn check_key_trusted(
 ) -> Option<Problem> {
     let name = &cache.name;
     let keys = &substituter.public_keys;
-    let (severity, title) = match keys.iter().position(|key| settings.has_key(key)) {
-        Some(0) => return None,
-        _ if settings.skips_signatures(&substituter.url) => return None,
-        Some(_) => (
-            Warning,
-            format!("The key of \"{name}\" has changed, and Nix trusts only an older one"),
-        ),
-        None => (
-            Error,
-            format!("{UNTRUSTED_KEY_TITLE} \"{name}\": it is missing, or has changed"),
-        ),
-    };
-    Some(severity.of(title, "", enable_cache_hint(cache, substituter)))
+    let trusted = keys.iter().position(|key| settings.has_key(key));
+    if trusted == Some(0) || settings.skips_signatures(&substituter.url) {
+        return None;
+    }
+    let hint = enable_cache_hint(cache, substituter);
+    if trusted.is_some() {
+        let title = format!("The key of \"{name}\" has changed, and Nix trusts only an older one");
+        return Some(Warning.of(title, "", hint));
+    }
+    let title = format!("Nix does not trust the key of \"{name}\": it is missing, or has changed");
+    let problem = Error.of(title, "", hint);
+    Some(problem.with_kind(ProblemKind::UntrustedKey))
 }
 
 /// Has Nix fetch the test path `path`. If that fails, the hint is chosen by the wording of Nix's error.
@@ -269,8 +268,6 @@ fn setup_hint(cache: &CacheView) -> String {
     }
 }
 
-/// The start of the title of [`check_key_trusted`]'s error.
-pub(super) const UNTRUSTED_KEY_TITLE: &str = "Nix does not trust the key of";
 const STALE_DAEMON_TITLE: &str = "The Nix daemon was not restarted after its nix.conf changed";
 const SUBSTITUTE_TIMEOUT: Duration = Duration::from_secs(45);
 

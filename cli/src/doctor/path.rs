@@ -13,7 +13,7 @@ use std::{fs, mem};
 use attic_node_core::api::command_hints::{NodeLocation, ShellContext};
 use attic_node_core::api::diagnosis::{MissReason, PathDiagnosis, PathOfferStatus, ServedPath};
 use attic_node_core::api::inspect::Severity::{Error, Notice, Warning};
-use attic_node_core::api::inspect::{Problem, Severity};
+use attic_node_core::api::inspect::{Problem, ProblemKind, Severity};
 use attic_node_core::api::own_builds::OnlyHereReason;
 use attic_node_core::api::path_filter::{FilterMatch, PathAvailability, UpstreamKeys};
 use attic_node_core::api::sharing::ShareState;
@@ -104,7 +104,7 @@ impl<'a> PathDiagnoser<'a> {
         }
         // Nix's dry run is skipped if the cache lacks sources that the user's derivation supplies. It is given only
         // the outputs, so it would wrongly report those sources as missing.
-        let needs_sources = |problem: &Problem| problem.title == NEEDS_SOURCES;
+        let needs_sources = |problem: &Problem| problem.kind == ProblemKind::MissingSources;
         let supplies_sources = is_derivation(&requested.path) && problems.iter().any(needs_sources);
         if let Some(settings) = self.settings
             && settings.disabled_at().is_none()
@@ -643,7 +643,9 @@ impl<'a> PathDiagnoser<'a> {
         if !sources.is_empty() {
             sources.truncate(NAMED_MAX);
             let hint = "A member with the same checkout has them, or downloads them again. For others, push the path or set `nix-store.share-sources`.";
-            problems.push(Notice.of(NEEDS_SOURCES, sources.join(", "), hint));
+            let title = "It needs sources or downloads that are not offered";
+            let problem = Notice.of(title, sources.join(", "), hint);
+            problems.push(problem.with_kind(ProblemKind::MissingSources));
         }
         if !elsewhere.is_empty() {
             let title = format!(
@@ -920,4 +922,3 @@ fn is_here(path: &StorePath) -> bool {
 }
 
 const NODES_MACHINE: &str = "the node's machine";
-const NEEDS_SOURCES: &str = "It needs sources or downloads that are not offered";

@@ -2,12 +2,11 @@
 
 use attic_node_core::api::CacheView;
 use attic_node_core::api::command_hints::{NodeLocation, ShellContext};
-use attic_node_core::api::inspect::{Problem, Severity};
+use attic_node_core::api::inspect::{Problem, ProblemKind, Severity};
 use attic_store::cache_name::CacheName;
 use serde::Serialize;
 
 use crate::client::Client;
-use crate::doctor::nix::UNTRUSTED_KEY_TITLE;
 use crate::doctor::path::{PathDiagnoser, RequestedPath};
 use crate::doctor::settings::check_keys_current;
 use crate::doctor::{
@@ -128,7 +127,7 @@ impl DoctorReport {
             .retain(|problem| problem.severity != Severity::Notice);
         // An untrusted key is only a warning here, since a path may have a content address or another signature.
         for problem in &mut report.problems {
-            if problem.title.starts_with(UNTRUSTED_KEY_TITLE) {
+            if problem.kind == ProblemKind::UntrustedKey {
                 problem.severity = Severity::Warning;
             }
         }

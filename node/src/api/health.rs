@@ -14,6 +14,28 @@ pub struct Problem {
     pub detail: String,
     /// The next step, with commands in backticks.
     pub remedy: String,
+    /// Known only in the process that has found the problem.
+    #[serde(skip)]
+    pub kind: ProblemKind,
+}
+
+/// Marks the few problems that later code treats differently from the others.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum ProblemKind {
+    /// Nix waits for a source that sends nothing. Guests may see the detail.
+    HeldRequest,
+    /// Nix trusts none of a cache's keys.
+    UntrustedKey,
+    /// A path needs sources or downloads that no member offers.
+    MissingSources,
+    #[default]
+    Other,
+}
+
+impl Problem {
+    pub fn with_kind(self, kind: ProblemKind) -> Self {
+        Self { kind, ..self }
+    }
 }
 
 /// How bad a problem is, worst first.
@@ -40,6 +62,7 @@ impl Severity {
             title: title.into(),
             detail: detail.into(),
             remedy: hint.into(),
+            kind: ProblemKind::Other,
         }
     }
 }

@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::api::caches::CacheView;
 use crate::api::defaults::is_default;
-pub use crate::api::health::{Problem, Severity};
+pub use crate::api::health::{Problem, ProblemKind, Severity};
 use crate::api::paths::PathCopies;
 use crate::api::pushers::PusherView;
 use crate::api::rights::Rights;

@@ -9,8 +9,8 @@ use attic_store::clock_offset::ClockOffset;
 use crate::api::advice::allow_writing;
 use crate::api::bucket::BucketView;
 use crate::api::cluster::{CopyShortageCause, LostPaths, RenamedCache};
-use crate::api::inspect::Problem;
 use crate::api::inspect::Severity::{Error, Notice, Warning};
+use crate::api::inspect::{Problem, ProblemKind};
 use crate::api::name_pattern::RegexLikePattern;
 use crate::api::sharing::{ShareState, StoreOfferStatus};
 use crate::api::{
@@ -458,13 +458,10 @@ pub(crate) fn check_held_requests(requests: &[Arc<HeldRequest>]) -> Option<Probl
         detail = format!("{detail} (asked for {path})");
     }
     let title =
-        format!("{NIX_WAITS} for a source that sends nothing, for at most {seconds} s more");
+        format!("Nix is waiting for a source that sends nothing, for at most {seconds} s more");
     let hint = "If it stays silent, Nix turns to its other caches, or builds the path.";
-    Some(Notice.of(title, detail, hint))
-}
-
-pub(crate) fn has_detail_for_guests(problem: &Problem) -> bool {
-    problem.title.starts_with(NIX_WAITS)
+    let problem = Notice.of(title, detail, hint);
+    Some(problem.with_kind(ProblemKind::HeldRequest))
 }
 
 pub(crate) fn failing_worker(name: &str, cause: String) -> Problem {
@@ -550,7 +547,6 @@ pub(crate) fn regex_like_problem(key: &str, pattern: &RegexLikePattern) -> Probl
     Warning.of(title, pattern.to_string(), hint)
 }
 
-const NIX_WAITS: &str = "Nix is waiting";
 /// A disk is nearly full below this many free bytes, or below a twentieth of the store's size.
 const FREE_MIN: u64 = 1 << 30;
 const LOST_NAMED_MAX: usize = 5;

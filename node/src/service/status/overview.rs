@@ -14,6 +14,7 @@ use crate::api::cluster::{
     RevocationReporter,
 };
 use crate::api::failure::Failure;
+use crate::api::health::ProblemKind;
 use crate::api::inspect::Problem;
 use crate::api::own_builds::OnlyHereReason;
 use crate::api::sharing::SharingStatus;
@@ -279,7 +280,7 @@ pub(crate) fn cluster_summary(services: &Services) -> Option<ClusterStatus> {
 /// Removes the names and causes, which may be private, for a local user without a token.
 pub(crate) fn redact_for_guest(mut status: NodeStatus) -> NodeStatus {
     for problem in &mut status.problems {
-        if !health::has_detail_for_guests(problem) {
+        if problem.kind != ProblemKind::HeldRequest {
             problem.detail.clear();
         }
     }
