@@ -5,7 +5,6 @@ use std::io;
 use std::path::PathBuf;
 
 use attic_node_core::api::ErrorKind;
-use attic_node_core::api::bucket::ONLY_KEEPERS_COLLECT;
 use attic_node_core::api::command_hints::{NodeLocation, ShellContext};
 use attic_node_core::config::ConfigError;
 use attic_node_core::node::{StartError, StopError};
@@ -338,10 +337,7 @@ fn refusal_hint(error: &ClientError, shell: &ShellContext) -> Option<String> {
             "check [s3] in the configuration, and test the server with: {}",
             shell.command("s3 check")
         ),
-        // Otherwise the message already names the keepers, which are the members that can write the bucket.
-        Some(ErrorKind::NoBucket) if !error.to_string().contains(ONLY_KEEPERS_COLLECT) => {
-            BUCKET_HINT
-        }
+        Some(ErrorKind::NoBucket) => BUCKET_HINT,
         Some(ErrorKind::NoCluster) => &format!(
             "make one with: {}; join one with: {}",
             shell.command("cluster init"),

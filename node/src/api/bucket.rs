@@ -175,6 +175,3 @@ pub struct BucketCheckStep {
     /// Description of the observed behaviour.
     pub found: String,
 }
-
-/// Begins the refusal of a node that is no keeper to collect the bucket, for which a client has no hint to add.
-pub const ONLY_KEEPERS_COLLECT: &str = "only a keeper";

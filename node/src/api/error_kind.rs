@@ -55,6 +55,8 @@ kinds! {
     NoCluster = 404,
     /// The node has no bucket.
     NoBucket = 404,
+    /// The node has no bucket to collect, but the keepers that the message names have one.
+    BucketElsewhere = 404,
     /// The cluster has no such member.
     NoSuchPeer = 404,
     /// The node knows no such ticket.

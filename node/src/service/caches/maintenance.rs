@@ -9,7 +9,6 @@ use futures::{StreamExt, stream};
 use crate::api::ErrorKind;
 use crate::api::bucket::{
     AwaitUploadReply, AwaitUploadRequest, BucketGcReply, BucketGcRequest, DURABLE_PATHS_MAX,
-    ONLY_KEEPERS_COLLECT,
 };
 use crate::api::failure::Failure;
 use crate::api::report::verify_reply;
@@ -112,10 +111,10 @@ pub(crate) async fn collect_bucket(
     }
     let names = keepers.into_iter().map(|node| cluster.name_of(node));
     let message = format!(
-        "{ONLY_KEEPERS_COLLECT} with `[s3]` collects the bucket: run this on {}",
+        "only a keeper with `[s3]` collects the bucket: run this on {}",
         names.collect::<Vec<_>>().join(" or ")
     );
-    Err(Failure::new(ErrorKind::NoBucket, message))
+    Err(Failure::new(ErrorKind::BucketElsewhere, message))
 }
 
 /// Waits until paths are durable or the time is up, and returns those that are not.
