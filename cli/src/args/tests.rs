@@ -4,6 +4,7 @@ use std::any::TypeId;
 use std::env;
 use std::path::{Path, PathBuf};
 
+use attic_node_core::api::command_hints::listed_subcommands;
 use clap::{Arg, Command, CommandFactory, Parser};
 
 use super::{CacheCommand, Cli, CliCommand, PinCommand};
@@ -17,6 +18,17 @@ fn parse(line: &str) -> Result<Cli, clap::Error> {
 #[test]
 fn the_definition_is_consistent() {
     Cli::command().debug_assert();
+}
+
+#[test]
+fn each_subcommand_that_hints_list_exists() {
+    let program = Cli::command();
+    for listed in listed_subcommands() {
+        let found = listed
+            .split(' ')
+            .try_fold(&program, |command, word| command.find_subcommand(word));
+        assert!(found.is_some(), "{listed}");
+    }
 }
 
 #[test]

@@ -54,7 +54,7 @@ impl ShellContext {
         // `None` means that the command gets no options, because it names a node already or cannot name this one.
         let own = match &self.location {
             _ if has_node_option(own) || !accepts_node_options(own) => None,
-            NodeLocation::Endpoint if is_one_of(own, ["up"]) => None,
+            NodeLocation::Endpoint if is_one_of(own, NODE_COMMANDS) => None,
             NodeLocation::Login(name) => with_login(own, name),
             NodeLocation::Service | NodeLocation::RunByUser | NodeLocation::Endpoint => {
                 Some(own.to_owned())
@@ -109,9 +109,23 @@ pub fn quote(text: &str) -> String {
     }
 }
 
+/// Returns every subcommand that this module names, so that the program's tests can check them against its parser.
+#[cfg(feature = "testing")]
+pub fn listed_subcommands() -> Vec<&'static str> {
+    let lists: [&[&'static str]; 6] = [
+        &NODE_COMMANDS,
+        &COMMANDS_WITHOUT_NODE,
+        &LOGIN_COMMANDS,
+        &MACHINE_COMMANDS,
+        &ADMIN_COMMANDS,
+        &CACHE_COMMANDS,
+    ];
+    lists.concat()
+}
+
 /// Inserts the login's `name:` before the cache argument. Returns `None` if the command cannot name a login.
 fn with_login(arguments: &str, name: &str) -> Option<String> {
-    if ["cache list", "doctor"].contains(&arguments) {
+    if LOGIN_COMMANDS.contains(&arguments) {
         return Some(format!("{arguments} {name}:"));
     }
     CACHE_COMMANDS.iter().find_map(|command| {
@@ -123,7 +137,7 @@ fn with_login(arguments: &str, name: &str) -> Option<String> {
 }
 
 fn accepts_node_options(arguments: &str) -> bool {
-    !is_one_of(arguments, MACHINE_COMMANDS) && !is_one_of(arguments, ["ci finish", "login"])
+    !is_one_of(arguments, MACHINE_COMMANDS) && !is_one_of(arguments, COMMANDS_WITHOUT_NODE)
 }
 
 /// Whether the arguments already select a node, as those of a command that was adapted before do.
@@ -154,6 +168,12 @@ fn is_one_of<const N: usize>(arguments: &str, commands: [&str; N]) -> bool {
 /// The last of the options if the user's token must pass `sudo`, which logs the variables that it keeps.
 pub const PIPED_TOKEN: &str = " --token-file -";
 const PROGRAM: &str = "attic-node";
+/// These subcommands run a node, so they take no endpoint.
+const NODE_COMMANDS: [&str; 1] = ["up"];
+/// These subcommands take no options that select a node.
+const COMMANDS_WITHOUT_NODE: [&str; 2] = ["ci finish", "login"];
+/// These subcommands take a login without a cache, as `name:`.
+const LOGIN_COMMANDS: [&str; 2] = ["cache list", "doctor"];
 /// These subcommands change the machine, whichever node the user talks to.
 const MACHINE_COMMANDS: [&str; 4] = ["build-once off", "build-once on", "install", "uninstall"];
 /// These subcommands need the admin token. `exec` is left out, because it would build as root; its error names the
