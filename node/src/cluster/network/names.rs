@@ -9,8 +9,8 @@ use attic_p2p::ids::NodeId;
 use attic_p2p::network::{NetworkHandle, PeerInfo};
 use parking_lot::Mutex;
 
-use crate::config::value::{NAME_LEN_MAX, is_name_char};
 use crate::cluster::network::context::ClusterContext;
+use crate::config::value::{NAME_LEN_MAX, is_name_char};
 use crate::sys::clock::unix_now;
 
 /// The labels of all known nodes, including offline ones. Status output reads them, and a job saves them to a file.
