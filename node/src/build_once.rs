@@ -16,7 +16,7 @@ use crate::api::builds::{
     BuildingMember, NixCommand, OfferedOutputs, main_output,
 };
 use crate::build_once::own::{ClaimedBuilds, build_id};
-use crate::cluster::network::context::ClusterContext;
+use crate::cluster::context::ClusterContext;
 use crate::cluster::network::names::NodeNames;
 use crate::cluster::requests::claims::BuildClaimExchange;
 use crate::fetch::source::nix_stores::NixStoreSource;

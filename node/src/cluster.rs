@@ -20,14 +20,17 @@
 
 pub(crate) mod caches;
 mod clock;
+pub(crate) mod context;
 pub(crate) mod deletion;
 pub(crate) mod directory;
 pub(crate) mod error;
 pub(crate) mod exchange;
 pub(crate) mod files;
+pub(crate) mod log_writer;
 pub(crate) mod membership;
 pub(crate) mod network;
 pub(crate) mod paths;
+pub(crate) mod provenance;
 pub(crate) mod replica;
 pub(crate) mod requests;
 pub(crate) mod slot;

@@ -11,7 +11,7 @@
 //! | `PathResolver` | `fetch/resolve.rs` | the downloads and the upstreams |
 //! | `Cluster` | `service/cluster.rs` | what ends when the node leaves: members, lookups, tasks, `LogWritingComponents`, `ClusterContext` |
 //! | `LogWritingComponents` | `cluster/start.rs` | the parts that write this node's log or follow the directory: announcer, promises, retention |
-//! | `ClusterContext` | `cluster/network/context.rs` | the handles that a cluster's parts share: network, directory, events, `LocalNode` |
+//! | `ClusterContext` | `cluster/context.rs` | the handles that a cluster's parts share: network, directory, events, `LocalNode` |
 //!
 //! # A fetch
 //!

@@ -23,7 +23,7 @@ use crate::auto_push::policy::local_builds::DeliveryRoute;
 use crate::auto_push::policy::rules::PushAction;
 use crate::auto_push::queue::{has_stopped_worker, may_push_any};
 use crate::caches::Cache;
-use crate::cluster::network::context::ClusterContext;
+use crate::cluster::context::ClusterContext;
 use crate::cluster::requests::claims::BuildClaimExchange;
 use crate::local_node::LocalNode;
 use crate::sys::task::blocking;

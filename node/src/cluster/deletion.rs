@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use thiserror::Error;
 
-use crate::cluster::network::context::ClusterContext;
+use crate::cluster::context::ClusterContext;
 
 /// The reason why this node must not delete anything by age at the moment.
 #[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]

@@ -2,5 +2,4 @@
 
 pub(crate) mod events;
 pub(crate) mod log;
-pub(crate) mod provenance;
 pub(crate) mod view;

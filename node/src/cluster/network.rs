@@ -5,7 +5,6 @@
 
 pub(crate) mod addresses;
 pub(crate) mod call;
-pub(crate) mod context;
 pub(crate) mod member_list;
 pub(crate) mod names;
 pub(crate) mod nix_store_query;

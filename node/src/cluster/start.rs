@@ -18,6 +18,7 @@ use tokio::sync::{mpsc, watch};
 
 use crate::cluster::caches::applier::DirectoryApplier;
 use crate::cluster::caches::configs::CacheConfigWriter;
+use crate::cluster::context::ClusterContext;
 use crate::cluster::directory::events::ClusterEvents;
 use crate::cluster::directory::log::LogFiles;
 use crate::cluster::directory::log::reserve::DiskReserve;
@@ -26,11 +27,11 @@ use crate::cluster::error::ClusterStartError;
 use crate::cluster::exchange::ChunkExchange;
 use crate::cluster::exchange::uploads::UploadRateLimiter;
 use crate::cluster::files::{ClusterFiles, Credentials};
+use crate::cluster::log_writer::LogWriter;
 use crate::cluster::membership::clones::{CloneDetectingGate, CloneWatcher};
 use crate::cluster::membership::members::{HandshakeGateBackend, MembershipState};
 use crate::cluster::membership::reader_keys::PrivateCacheKeys;
 use crate::cluster::network::addresses::{AddressBook, parse_all};
-use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::member_list::{MemberListUpdater, may_be_member, member_list};
 use crate::cluster::network::names::agent_string;
 use crate::cluster::network::peer_exchange::PeerExchange;
@@ -45,7 +46,6 @@ use crate::cluster::replica::driver::{
     PENDING_MAX, ReactorQueues, ReplicaDriver, ReplicationCounters,
 };
 use crate::cluster::replica::member_records::MemberRecords;
-use crate::cluster::replica::writer::LogWriter;
 use crate::cluster::requests::finder::PathFinder;
 use crate::cluster::requests::push_notices::PushNotices;
 use crate::cluster::requests::startup_sync::{StartupSync, run_startup_sync};

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use crate::bucket::SharedBucket;
-use crate::cluster::network::context::ClusterContext;
+use crate::cluster::context::ClusterContext;
 use crate::cluster::slot::ClusterSlot;
 use crate::cluster::start::LogWritingComponents;
 use crate::fetch::source::cluster_path::ClusterPathFetcher;

@@ -6,6 +6,7 @@
 //! - `scans` runs `sweep`, which compares the store with the directory, and `monitor`, which counts paths with too few
 //!   copies (`shortfalls`) or none (`lost`), and starts a `repair` when its `schedule` says so.
 //! - `requester` requests promises from members, and `responder` gives them. `attachments` copies build logs.
+//! - `eviction` decides which paths this node may drop.
 //! - `handover` frees a full node, `leave` a departing one, and `pulled` the temporary node of a CI job.
 
 use std::sync::Arc;
@@ -22,6 +23,7 @@ use crate::jobs::copies::responder::PromiseResponder;
 use crate::jobs::copies::scans::PathScanWorker;
 
 pub(crate) mod attachments;
+pub(crate) mod eviction;
 mod handover;
 pub(crate) mod leave;
 pub(crate) mod lost;

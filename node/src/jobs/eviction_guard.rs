@@ -9,8 +9,8 @@ use std::sync::Arc;
 use attic_p2p::ids::CacheId;
 use attic_store::{CacheName, EvictDecision, StorePathHash};
 
-use crate::cluster::paths::eviction::eviction_clearance;
 use crate::jobs::context::JobContext;
+use crate::jobs::copies::eviction::eviction_clearance;
 
 /// Installs the callbacks. The first decides whether a path may be evicted, and if so remembers its last use for
 /// expiry. The second looks in the bucket for the paths that may be evicted only if they are there.

@@ -4,8 +4,8 @@
 use std::sync::Arc;
 
 use crate::cluster::caches::applier::step_runner::StepRetrier;
+use crate::cluster::context::ClusterContext;
 use crate::cluster::network::addresses::AddressBook;
-use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::names::NodeNames;
 use crate::cluster::start::LogWritingComponents;
 use crate::cluster::tasks::ClusterTasks;

@@ -13,10 +13,10 @@ use parking_lot::Mutex;
 
 use crate::bucket::SharedBucket;
 use crate::caches::announced_nar::AnnouncedNar;
-use crate::cluster::directory::provenance::NarProvenance;
 use crate::cluster::exchange::ChunkExchange;
 use crate::cluster::exchange::bucket::BucketChunkSource;
 use crate::cluster::network::query::BucketServeRequest;
+use crate::cluster::provenance::NarProvenance;
 use crate::cluster::requests::finder::PathFinder;
 use crate::sys::expiring_map::{ExpiringMap, expiring_map};
 use crate::sys::task::blocking;

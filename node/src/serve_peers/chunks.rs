@@ -26,8 +26,8 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::cluster::directory::provenance::{PeerAccessControl, PeerChunkAccess};
 use crate::cluster::exchange::ChunkExchange;
+use crate::cluster::provenance::{PeerAccessControl, PeerChunkAccess};
 use crate::cluster::tasks::ClusterTasks;
 use crate::fetch::download::Downloads;
 use crate::fetch::download::spec::DownloadKey;

@@ -15,9 +15,9 @@ use parking_lot::Mutex;
 use tokio::time::timeout;
 
 use crate::api::diagnosis::PathOfferStatus;
+use crate::cluster::context::ClusterContext;
 use crate::cluster::directory::events::{ClusterEvent, EventSubscription};
 use crate::cluster::exchange::ChunkExchange;
-use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::nix_store_query::{NixStoreQuery, NixStoreReply};
 use crate::cluster::requests::nix_store_access::is_barred_from_stores;
 use crate::local_node::LocalNode;

@@ -12,8 +12,6 @@ pub(crate) mod first_sync;
 mod former_id;
 pub(crate) mod joining;
 pub(crate) mod membership;
-pub(crate) mod peer_requests;
-pub(crate) mod reactor;
 pub(crate) mod recovery;
 pub(crate) mod refound;
 pub(crate) mod ticket_withdrawals;

@@ -15,7 +15,7 @@ use tokio::task::spawn_blocking;
 
 use crate::api::PushPlanReply;
 use crate::caches::announce::AnnounceCause;
-use crate::cluster::replica::writer::HasLogWriter;
+use crate::cluster::log_writer::HasLogWriter;
 use crate::service::Services;
 use crate::tests::member::TestMember;
 use crate::tests::world::{noise, until};

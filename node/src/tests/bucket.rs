@@ -35,7 +35,7 @@ use crate::fetch::resolve::ClientLocation;
 use crate::fetch::source::RemotePath;
 use crate::metrics::Origin;
 use crate::service::cluster::Cluster;
-use crate::service::members::reactor::apply_changes;
+use crate::service::reactor::apply_changes;
 use crate::tests::member::TestMember;
 use crate::tests::world::{TestFetcher, noise, until, wait_for_sources};
 

@@ -10,8 +10,8 @@ use serde_json::json;
 
 use crate::api::PushPlanReply;
 use crate::caches::announced_nar::AnnouncedNar;
+use crate::cluster::log_writer::HasLogWriter;
 use crate::cluster::paths::sole_copies::SoleCopyFinder;
-use crate::cluster::replica::writer::HasLogWriter;
 use crate::fetch::download::spec::DownloadPurpose;
 use crate::jobs::copies::pulled::evict_pulled;
 use crate::metrics::Origin;

@@ -10,8 +10,8 @@ use serde_json::json;
 use tokio::task::spawn_blocking;
 
 use crate::caches::announced_nar::AnnouncedNar;
-use crate::cluster::directory::provenance::{PeerAccessControl, PeerChunkAccess};
 use crate::cluster::network::query::{PeerQuery, PeerReply};
+use crate::cluster::provenance::{PeerAccessControl, PeerChunkAccess};
 use crate::metrics::Origin;
 use crate::tests::member::{TestMember, with_writing_outsider};
 use crate::tests::private::keep_query;

@@ -13,10 +13,10 @@ use tokio::sync::Notify;
 use crate::cluster::caches::configs::CacheConfigWriter;
 use crate::cluster::caches::steps::{ApplyStep, ApplySteps};
 use crate::cluster::directory::view::DirectoryView;
+use crate::cluster::log_writer::{HasLogWriter, LogWriter};
 use crate::cluster::membership::members::MembershipState;
 use crate::cluster::paths::planner::PathPlanner;
 use crate::cluster::replica::change_error::LogChangeError;
-use crate::cluster::replica::writer::{HasLogWriter, LogWriter};
 use crate::local_node::{LocalNode, retention_period};
 
 mod adopt;
@@ -27,9 +27,9 @@ pub(crate) mod step_runner;
 
 /// Brings the local caches, their keys and their pins in line with the directory.
 ///
-/// The event loop in `service/members/reactor.rs` calls it when the directory has changed. Commands and jobs call it to
-/// change a cache on all members. Each [`ApplyStep`] is idempotent, and a failed one is retried until it succeeds. The
-/// methods block, so async code calls them through [`HasLogWriter::blocking`].
+/// The event loop in `service/reactor.rs` calls it when the directory has changed. Commands and jobs call it to change
+/// a cache on all members. Each [`ApplyStep`] is idempotent, and a failed one is retried until it succeeds. The methods
+/// block, so async code calls them through [`HasLogWriter::blocking`].
 pub(crate) struct DirectoryApplier {
     local: Arc<LocalNode>,
     view: DirectoryView,

@@ -9,10 +9,10 @@ use attic_p2p::ids::CacheId;
 use parking_lot::{Mutex, ReentrantMutex};
 
 use crate::cluster::directory::view::DirectoryView;
+use crate::cluster::log_writer::{HasLogWriter, LogWriter};
 use crate::cluster::membership::members::MembershipState;
 use crate::cluster::paths::announce::PathAnnouncer;
 use crate::cluster::paths::retention::PathRetention;
-use crate::cluster::replica::writer::{HasLogWriter, LogWriter};
 use crate::local_node::LocalNode;
 
 mod changes;

@@ -4,6 +4,7 @@
 //! dial makes the node a member. A newcomer that reaches nobody can listen as well, for a member that dials it. A
 //! ticket with limited uses is accepted only by the node that issued it.
 
+use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -28,7 +29,6 @@ use tokio_util::sync::CancellationToken;
 use crate::cluster::files::{ClusterFiles, Credentials};
 use crate::cluster::membership::members::{HandshakeGateBackend, MembershipState, now};
 use crate::cluster::membership::server_probe::identify_server;
-use crate::cluster::network::query::with_peer_id;
 use crate::sys::random::random;
 
 /// The result of a successful join, which the caller saves before it starts the cluster.
@@ -258,6 +258,11 @@ async fn cause(address: &NodeAddress, error: &DialError) -> String {
 
 fn dial_address(address: &NodeAddress) -> Option<Multiaddr> {
     with_peer_id(address.multiaddr(), &address.node())
+}
+
+/// Appends the peer id that a dial expects.
+pub(crate) fn with_peer_id(address: impl Display, node: &NodeId) -> Option<Multiaddr> {
+    format!("{address}/p2p/{}", node.peer_id()?).parse().ok()
 }
 
 /// How long a newcomer listens. A member redials the addresses in its setting `mesh.bootstrap` more often than this.

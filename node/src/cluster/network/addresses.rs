@@ -14,9 +14,9 @@ use attic_p2p::record::{MemberContact, RelayHubReason};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::cluster::network::context::ClusterContext;
+use crate::cluster::context::ClusterContext;
+use crate::cluster::membership::join::with_peer_id;
 use crate::cluster::network::names::agent_string;
-use crate::cluster::network::query::with_peer_id;
 use crate::config::ClusterConfig;
 use crate::sys::interfaces::{self, AddressRank};
 

@@ -20,7 +20,7 @@ use futures::stream::FuturesUnordered;
 use thiserror::Error;
 use tokio::time::{Instant, sleep};
 
-use crate::cluster::network::context::ClusterContext;
+use crate::cluster::context::ClusterContext;
 use crate::cluster::network::query::PeerReply;
 use crate::cluster::network::request::{PeerRequest, RetryRule};
 

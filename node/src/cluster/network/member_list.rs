@@ -12,10 +12,10 @@ use attic_p2p::membership::Role;
 use attic_p2p::record::{CopyPolicy, MemberContact};
 use tokio::time::sleep;
 
+use crate::cluster::context::ClusterContext;
 use crate::cluster::directory::events::{ClusterEvent, EventSubscription};
 use crate::cluster::directory::view::DirectoryView;
 use crate::cluster::network::addresses::{AddressBook, AddressScope};
-use crate::cluster::network::context::ClusterContext;
 use crate::sys::task::blocking;
 use crate::sys::worker::Worker;
 

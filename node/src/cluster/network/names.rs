@@ -9,7 +9,7 @@ use attic_p2p::ids::NodeId;
 use attic_p2p::network::{NetworkHandle, PeerInfo};
 use parking_lot::Mutex;
 
-use crate::cluster::network::context::ClusterContext;
+use crate::cluster::context::ClusterContext;
 use crate::config::value::{NAME_LEN_MAX, is_name_char};
 use crate::sys::clock::unix_now;
 

@@ -18,9 +18,9 @@ use attic_p2p::network::{NetworkStatus, PeerInfo, is_circuit};
 use attic_store::Backoff;
 use tokio::time::sleep;
 
+use crate::cluster::context::ClusterContext;
 use crate::cluster::directory::events::{ClusterEvent, EventSubscription};
 use crate::cluster::network::addresses::{AddressScope, peer_addresses};
-use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::query::{PEER_ADDRESSES_MAX, PEERS_MAX, PeerAddresses};
 use crate::cluster::network::request::ListPeers;
 use crate::sys::random::random;

@@ -4,8 +4,6 @@
 //! request gets no reply, which the sender treats as a failure. A variant named `Unused…` keeps the position of one
 //! that only programs before 0.9.0 needed. The hash of a path is the hash part of its name.
 
-use std::fmt::Display;
-
 use attic_p2p::Multiaddr;
 use attic_p2p::builds::claims::ClaimReport;
 use attic_p2p::control::{REQUEST_LEN_MAX, RESPONSE_LEN_MAX};
@@ -22,6 +20,7 @@ use crate::auth::token::TokenText;
 use crate::bucket::damage::PACKS_MAX;
 use crate::caches::audience::PrivateCacheId;
 use crate::cluster::exchange::speed_test_queue::SpeedTestPosition;
+use crate::cluster::membership::join::with_peer_id;
 use crate::cluster::network::nix_store_query::{NixStoreQuery, NixStoreReply};
 use crate::cluster::network::path_version::PathVersion;
 
@@ -220,11 +219,6 @@ impl PeerAddresses {
             with_peer_id(address, &self.node).filter(is_node_address)
         })
     }
-}
-
-/// Appends the peer id that a dial expects.
-pub(crate) fn with_peer_id(address: impl Display, node: &NodeId) -> Option<Multiaddr> {
-    format!("{address}/p2p/{}", node.peer_id()?).parse().ok()
 }
 
 impl PeerQuery {

@@ -7,7 +7,7 @@ use attic_p2p::ids::NodeId;
 use attic_p2p::link::{PROBE_INTERVAL, Reachability};
 use tokio::time::timeout;
 
-use crate::cluster::network::context::ClusterContext;
+use crate::cluster::context::ClusterContext;
 use crate::cluster::network::request::ReadClock;
 use crate::sys::task::spawn;
 

@@ -29,13 +29,13 @@ use tokio::sync::Notify;
 
 use crate::caches::SharedCache;
 use crate::caches::announce::{ANNOUNCE_BATCH_LEN, AnnounceCause};
-use crate::cluster::directory::provenance::is_upstream;
 use crate::cluster::directory::view::{DirectoryView, PathKey};
+use crate::cluster::log_writer::{HasLogWriter, LogWriter};
 use crate::cluster::membership::members::{MembershipState, now};
 use crate::cluster::paths::outbox::{Outbox, OutboxEntries};
 use crate::cluster::paths::promises::PromiseLedger;
+use crate::cluster::provenance::is_upstream;
 use crate::cluster::replica::change_error::LogChangeError;
-use crate::cluster::replica::writer::{HasLogWriter, LogWriter};
 use crate::local_node::LocalNode;
 use crate::sys::log::chain;
 

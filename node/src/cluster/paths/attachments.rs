@@ -12,11 +12,11 @@ use attic_store::StorePathHash;
 use parking_lot::Mutex;
 
 use crate::caches::SharedCache;
+use crate::cluster::context::ClusterContext;
 use crate::cluster::directory::view::PathKey;
-use crate::cluster::network::context::ClusterContext;
+use crate::cluster::log_writer::{HasLogWriter, LogWriter, PendingCommit};
 use crate::cluster::paths::promises::PromiseLedger;
 use crate::cluster::replica::change_error::LogChangeError;
-use crate::cluster::replica::writer::{HasLogWriter, LogWriter, PendingCommit};
 use crate::cluster::requests::blobs::BLOB_LEN_MAX;
 use crate::local_node::attachments::is_attachment;
 

@@ -11,10 +11,10 @@ use bytes::Bytes;
 
 use crate::caches::SharedCache;
 use crate::caches::debug_link::DebugLink;
+use crate::cluster::context::ClusterContext;
 use crate::cluster::directory::view::DirectoryView;
-use crate::cluster::network::context::ClusterContext;
+use crate::cluster::log_writer::{LogWriter, PendingCommit};
 use crate::cluster::replica::change_error::log_failure;
-use crate::cluster::replica::writer::{LogWriter, PendingCommit};
 
 /// Returns the link with this key, if it belongs to a live path.
 pub(crate) fn find_link(view: &DirectoryView, cache: CacheId, key: &str) -> Option<Bytes> {

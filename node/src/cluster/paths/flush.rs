@@ -14,17 +14,16 @@ use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::cluster::network::context::ClusterContext;
+use crate::cluster::context::ClusterContext;
+use crate::cluster::log_writer::{HasLogWriter, LogWriter};
 use crate::cluster::network::request::SyncLogs;
-use crate::cluster::paths::eviction::is_standalone;
 use crate::cluster::replica::member_records::MemberRecords;
-use crate::cluster::replica::writer::{HasLogWriter, LogWriter};
 use crate::sys::clock::unix_now_millis;
 
 /// Writes the pending records, and waits briefly until a peer, if there is any, has them. Returns at once if nothing
 /// was written lately, or if this node is alone and its log does not accept writes yet.
 pub(crate) async fn flush(writer: &LogWriter, context: &ClusterContext) {
-    if is_standalone(context) && !context.view.is_writable() {
+    if context.is_standalone() && !context.view.is_writable() {
         return;
     }
     if timeout(WRITE_TIMEOUT, writer.written()).await.is_err() {

@@ -15,9 +15,9 @@ use attic_store::{StoreError, StorePathHash};
 
 use crate::caches::SharedCache;
 use crate::caches::signatures::is_signed;
+use crate::cluster::context::ClusterContext;
 use crate::cluster::directory::view::PathKey;
 use crate::cluster::membership::members::now;
-use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::paths::announce::PathAnnouncer;
 use crate::cluster::paths::attachments::AttachmentTracker;

@@ -16,8 +16,9 @@ use parking_lot::Mutex;
 
 use crate::caches::SharedCache;
 use crate::caches::announce::AnnounceCause;
+use crate::cluster::context::ClusterContext;
 use crate::cluster::directory::view::PathKey;
-use crate::cluster::network::context::ClusterContext;
+use crate::cluster::log_writer::{HasLogWriter, LogWriter};
 use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::paths::announce::PathAnnouncer;
 use crate::cluster::paths::attachments::AttachmentTracker;
@@ -26,12 +27,11 @@ use crate::cluster::paths::inspector::{PathInspector, is_awaiting_record};
 use crate::cluster::paths::promises::PromiseLedger;
 use crate::cluster::paths::retention::{PathRetention, RetentionReason};
 use crate::cluster::replica::change_error::LogChangeError;
-use crate::cluster::replica::writer::{HasLogWriter, LogWriter};
 use crate::local_node::rows::for_each_page;
 use crate::sys::log::chain;
 
 /// Brings this node's stored paths into line with the cluster's directory. It is called when records change
-/// (`service/members/reactor.rs`), after a download, after a rejoin, and by the workers in `jobs/copies`.
+/// (`service/reactor.rs`), after a download, after a rejoin, and by the workers in `jobs/copies`.
 ///
 /// Planning a path twice is harmless, so callers may always retry. Nothing is planned while the cluster ignores this
 /// node's log. The methods block on the disk, so call them on the blocking pool.

@@ -15,16 +15,16 @@ use parking_lot::Mutex;
 use tokio::sync::RwLock;
 
 use crate::caches::SharedCache;
+use crate::cluster::context::ClusterContext;
 use crate::cluster::directory::view::PathKey;
+use crate::cluster::log_writer::{CommitError, HasLogWriter, LogWriter, PendingCommit};
 use crate::cluster::membership::members::now;
-use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::paths::promises::bucket_copies::BucketCopyChecker;
 use crate::cluster::paths::promises::capacity::CapacityTracker;
 use crate::cluster::paths::promises::shortage::ShortageStats;
 use crate::cluster::paths::queue::PathQueue;
 use crate::cluster::replica::change_error::log_failure;
-use crate::cluster::replica::writer::{CommitError, HasLogWriter, LogWriter, PendingCommit};
 use crate::local_node::rows::for_each_row;
 use crate::sys::task::spawn;
 

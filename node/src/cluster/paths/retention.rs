@@ -11,8 +11,8 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::cluster::directory::view::{DirectoryView, PathKey};
+use crate::cluster::log_writer::{HasLogWriter, LogWriter};
 use crate::cluster::paths::announce::PathAnnouncer;
-use crate::cluster::replica::writer::{HasLogWriter, LogWriter};
 use crate::local_node::LocalNode;
 
 pub(crate) mod pins;

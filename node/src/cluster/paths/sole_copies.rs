@@ -7,9 +7,9 @@ use attic_store::{PathInfo, StorePathHash};
 
 use crate::api::path_filter::UpstreamKeys;
 use crate::caches::SharedCache;
-use crate::cluster::directory::provenance::is_upstream;
 use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::paths::promises::PromiseLedger;
+use crate::cluster::provenance::is_upstream;
 
 /// Checks how well the paths of one cache are replicated, for `status`, pushes and leaving. The methods block.
 pub(crate) struct SoleCopyFinder<'a> {

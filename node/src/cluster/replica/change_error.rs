@@ -8,8 +8,8 @@ use thiserror::Error;
 
 use crate::caches::CacheError;
 use crate::cluster::files::ClusterFileError;
+use crate::cluster::log_writer::CommitError;
 use crate::cluster::membership::reader_keys::ReaderKeyError;
-use crate::cluster::replica::writer::CommitError;
 use crate::sys::log::chain;
 
 /// Logs an error and discards it, for background work that has no caller to report to.

@@ -10,10 +10,7 @@ use std::time::{Duration, Instant};
 use attic_p2p::directory::DirectoryChange;
 use attic_p2p::ids::NodeId;
 use attic_p2p::network::{GossipPublishError, GossipToken, GossipTopic, NetworkEvent};
-use attic_p2p::record::Record;
-use attic_p2p::replica::{
-    GossipDecision, RepairStats, ReplicaAction, ReplicaBacklog, ReplicaEvent,
-};
+use attic_p2p::replica::{GossipDecision, RepairStats, ReplicaAction, ReplicaEvent};
 
 use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -21,9 +18,10 @@ use tokio::task::JoinSet;
 use tokio::time::sleep_until;
 
 use crate::cluster::clock::ProtocolClock;
+use crate::cluster::context::ClusterContext;
 use crate::cluster::directory::events::ClusterEvent;
 use crate::cluster::exchange::{BanCause, ChunkExchange};
-use crate::cluster::network::context::ClusterContext;
+use crate::cluster::log_writer::{BucketSegments, RecordBatch, UNWRITTEN_MAX};
 use crate::cluster::network::query::{PeerQuery, PeerReply};
 use crate::cluster::network::request::SyncLogs;
 
@@ -55,22 +53,6 @@ pub(crate) struct ReactorQueues {
     pub(crate) in_order: mpsc::Receiver<ReactorEvent>,
     /// The peers' queries that only read, and so may overtake the other events.
     pub(crate) reads: mpsc::Receiver<ReactorEvent>,
-}
-
-/// Records that a [`LogWriter`](super::writer::LogWriter) sends to the replica, for this node's log.
-#[derive(Debug)]
-pub(crate) struct RecordBatch {
-    pub(crate) records: Vec<Record>,
-    /// The driver sends true once the log has all the records, and false if it has refused any.
-    pub(crate) receipt: oneshot::Sender<bool>,
-}
-
-/// Log segments that are in the bucket but missing locally.
-#[derive(Debug)]
-pub(crate) struct BucketSegments {
-    pub(crate) segments: Vec<Bytes>,
-    /// The driver signals this once the replica has applied the segments that fit its logs.
-    pub(crate) applied: oneshot::Sender<()>,
 }
 
 /// The task that connects the replica to the network, the log writer and the reactor.
@@ -464,8 +446,6 @@ fn must_wait_for_changes(query: &PeerQuery) -> bool {
 
 /// When more changes than this are queued, they collapse into `DirectoryChange::Everything`.
 const CHANGES_MAX: usize = 1 << 17;
-/// Producers wait once this many bytes of records are queued. Any one batch fits into the rest of the replica's queue.
-pub(crate) const UNWRITTEN_MAX: usize = ReplicaBacklog::QUEUED_BYTES_MAX / 4;
 /// During a flush to disk, this many bytes of records are accepted, which is enough to fill the next segments.
 const AHEAD_OF_DISK_MAX: usize = 32 << 10;
 /// Queued batches are handed to the replica together, until they have this many records.

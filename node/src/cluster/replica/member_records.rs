@@ -11,8 +11,8 @@ use attic_p2p::record::{DepartureRecord, MemberAbilities, MemberPresence, Record
 use crate::api::token::TokenId;
 use crate::auth::token_store::TokenStore;
 use crate::cluster::directory::view::DirectoryView;
+use crate::cluster::log_writer::{HasLogWriter, LogWriter, PendingCommit};
 use crate::cluster::membership::members::{MembershipState, now};
-use crate::cluster::replica::writer::{HasLogWriter, LogWriter, PendingCommit};
 use crate::local_node::LocalNode;
 use crate::sys::interfaces;
 

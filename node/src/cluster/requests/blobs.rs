@@ -10,7 +10,7 @@ use bytes::Bytes;
 use futures::StreamExt;
 use tokio::time::timeout;
 
-use crate::cluster::network::context::ClusterContext;
+use crate::cluster::context::ClusterContext;
 use crate::cluster::network::request::FetchBlob;
 use crate::cluster::replica::change_error::log_failure;
 use crate::sys::task::blocking;

@@ -13,7 +13,7 @@ use futures::stream::FuturesUnordered;
 use tokio::time::timeout;
 
 use crate::caches::announced_nar::AnnouncedNar;
-use crate::cluster::network::context::ClusterContext;
+use crate::cluster::context::ClusterContext;
 use crate::cluster::network::query::BucketServeRequest;
 
 impl ClusterContext {

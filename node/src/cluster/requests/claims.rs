@@ -15,7 +15,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
 
 use crate::cluster::clock::ProtocolClock;
-use crate::cluster::network::context::ClusterContext;
+use crate::cluster::context::ClusterContext;
 use crate::sys::task::{TaskSet, blocking};
 use crate::sys::worker::{UNTIL_WOKEN, Worker};
 

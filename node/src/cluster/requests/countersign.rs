@@ -16,7 +16,7 @@ use tokio::time::timeout;
 
 use crate::caches::Cache;
 use crate::caches::signatures::countersign;
-use crate::cluster::network::context::ClusterContext;
+use crate::cluster::context::ClusterContext;
 use crate::cluster::network::query::PeerReply;
 use crate::cluster::network::request::Countersign;
 use crate::sys::task::blocking;

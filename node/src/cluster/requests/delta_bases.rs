@@ -15,7 +15,7 @@ use attic_p2p::wire::DeltaBaseName;
 use attic_store::{PathInfo, StorePath};
 use tokio::time::sleep;
 
-use crate::cluster::network::context::ClusterContext;
+use crate::cluster::context::ClusterContext;
 use crate::cluster::requests::nix_store_access::{paths_offered_to, store_audience};
 use crate::local_node::LocalNode;
 use crate::local_node::delta_base::{BaseError, DeltaBase};

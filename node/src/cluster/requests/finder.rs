@@ -25,8 +25,8 @@ use tokio::time::{sleep, timeout, timeout_at};
 use tracing::instrument;
 
 use crate::api::diagnosis::MissReason;
+use crate::cluster::context::ClusterContext;
 use crate::cluster::directory::view::{DirectoryView, PathKey, key_of};
-use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::query::HASHES_MAX;
 use crate::cluster::network::request::LookUpPaths;
 use crate::cluster::requests::push_notices::PushNotices;

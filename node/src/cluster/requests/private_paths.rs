@@ -10,7 +10,7 @@ use attic_p2p::ids::NodeId;
 use attic_store::StorePathHash;
 use futures::future::join_all;
 
-use crate::cluster::network::context::ClusterContext;
+use crate::cluster::context::ClusterContext;
 use crate::cluster::network::query::{PRIVATE_MAX, PrivateMatches};
 use crate::cluster::network::request::FindPrivatePaths;
 use crate::sys::task::blocking;

@@ -16,8 +16,8 @@ use attic_store::chunker::CHUNK_LEN_MAX;
 use tokio::sync::mpsc::Sender;
 use tokio::time::{Instant, sleep};
 
+use crate::cluster::context::ClusterContext;
 use crate::cluster::exchange::ChunkExchange;
-use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::query::{NarPartReply, NarPullRequest};
 use crate::sys::pipe::PipeMessage;
 

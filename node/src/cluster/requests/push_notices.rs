@@ -13,7 +13,7 @@ use futures::future::join_all;
 use parking_lot::Mutex;
 use tokio::time::timeout;
 
-use crate::cluster::network::context::ClusterContext;
+use crate::cluster::context::ClusterContext;
 use crate::cluster::network::request::{NotifyPushing, WatchPushes};
 use crate::sys::task::spawn;
 

@@ -9,7 +9,7 @@ use attic_p2p::network::NetworkStatus;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use crate::cluster::network::context::ClusterContext;
+use crate::cluster::context::ClusterContext;
 use crate::cluster::network::peer_exchange::wait_for_members;
 
 /// Tells lookups whether this node has contacted the promptly reachable members since startup.

@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tracing::instrument;
 
 use crate::api::diagnosis::MissReason;
-use crate::cluster::directory::provenance::is_publicly_signed;
+use crate::cluster::provenance::is_publicly_signed;
 use crate::fetch::download::error::DownloadError;
 use crate::fetch::download::handle::DownloadHandle;
 use crate::fetch::download::progress::ProgressClock;

@@ -1,7 +1,7 @@
 //! Fetches the chunks of an announced NAR from peers and from the bucket.
 //!
 //! A transfer gets the NAR's manifest, and lets the [`scheduler`] request the chunks. It reuses local ones only if that
-//! cannot leak a private cache's data ([`provenance`](crate::cluster::directory::provenance)).
+//! cannot leak a private cache's data ([`provenance`](crate::cluster::provenance)).
 //!
 //! Nodes that download the same NAR exchange chunks. They find each other through the holders: a holder's reply lists
 //! the other requesters, this node queries them, and they query it back. This needs no broadcast or expiry, and only a

@@ -10,9 +10,9 @@ use tokio::sync::Semaphore;
 
 use crate::caches::Cache;
 use crate::caches::announced_nar::AnnouncedNar;
-use crate::cluster::directory::provenance::NarProvenance;
-use crate::cluster::network::context::ClusterContext;
+use crate::cluster::context::ClusterContext;
 use crate::cluster::paths::planner::PathPlanner;
+use crate::cluster::provenance::NarProvenance;
 use crate::cluster::requests::countersign::with_newest_signature;
 use crate::cluster::requests::finder::PathFinder;
 use crate::fetch::download::Downloads;

@@ -19,7 +19,7 @@ use tokio::time::timeout;
 
 use crate::api::diagnosis::MissReason;
 use crate::caches::Cache;
-use crate::cluster::directory::provenance::is_publicly_signed;
+use crate::cluster::provenance::is_publicly_signed;
 use crate::cluster::requests::finder::PathFinder;
 use crate::fetch::source::cluster_path::ClusterPathFetcher;
 use crate::fetch::source::miss::Miss;

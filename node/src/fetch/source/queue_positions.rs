@@ -8,9 +8,9 @@ use attic_p2p::ids::NodeId;
 use attic_p2p::network::RequestError;
 use parking_lot::Mutex;
 
+use crate::cluster::context::ClusterContext;
 use crate::cluster::exchange::speed_test_queue::SpeedTestPosition;
 use crate::cluster::network::call::CallError;
-use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::request::JoinSpeedTestQueue;
 use crate::sys::task::spawn;
 

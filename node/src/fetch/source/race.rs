@@ -21,7 +21,7 @@ use url::Url;
 
 use crate::api::diagnosis::MissReason;
 use crate::caches::Cache;
-use crate::cluster::directory::provenance::is_upstream;
+use crate::cluster::provenance::is_upstream;
 use crate::cluster::requests::finder::PathFinder;
 use crate::cluster::requests::nix_store_access::is_barred_from_stores;
 use crate::fetch::source::miss::Miss;

@@ -14,7 +14,7 @@ use tokio::time::timeout;
 use crate::api::ErrorKind;
 use crate::api::bucket::{BucketGcReply, BucketGcRequest};
 use crate::api::failure::Failure;
-use crate::cluster::network::context::ClusterContext;
+use crate::cluster::context::ClusterContext;
 use crate::cluster::paths::promises::bucket_copies::find_in_bucket;
 use crate::cluster::tasks::ClusterTasks;
 use crate::jobs::bucket::backlog::WriteError;

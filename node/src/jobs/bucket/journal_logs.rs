@@ -18,8 +18,8 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::bucket::journals::entry_number;
 use crate::bucket::refresh::{JournalSpan, SAMPLE_LEN};
+use crate::cluster::context::ClusterContext;
 use crate::cluster::files::ClusterFiles;
-use crate::cluster::network::context::ClusterContext;
 use crate::jobs::bucket::missing_segments::MissingSegments;
 use crate::jobs::bucket::uploader::BucketUploader;
 use crate::sys::file::{FileError, make_dir};

@@ -12,10 +12,10 @@ use crate::api::bucket::{AwaitUploadReply, AwaitUploadRequest};
 use crate::api::failure::Failure;
 use crate::caches::Cache;
 use crate::cluster::caches::configs::CacheConfigWriter;
+use crate::cluster::context::ClusterContext;
 use crate::cluster::directory::events::ClusterEvent;
-use crate::cluster::network::context::ClusterContext;
+use crate::cluster::log_writer::HasLogWriter;
 use crate::cluster::paths::announce::PathAnnouncer;
-use crate::cluster::replica::writer::HasLogWriter;
 use crate::jobs::bucket::backlog::UploadBacklog;
 
 /// Waits until the paths are durable or the time is up, and returns those that are not.

@@ -15,14 +15,14 @@ use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
 use crate::caches::SharedCache;
+use crate::cluster::context::ClusterContext;
 use crate::cluster::directory::view::PathKey;
-use crate::cluster::network::context::ClusterContext;
+use crate::cluster::log_writer::{HasLogWriter, LogWriter, PendingCommit};
 use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::network::query::KeepAttachmentsRequest;
 use crate::cluster::network::request::FetchBlob;
 use crate::cluster::paths::attachments::AttachmentTracker;
 use crate::cluster::replica::change_error::{LogChangeError, log_failure};
-use crate::cluster::replica::writer::{HasLogWriter, LogWriter, PendingCommit};
 use crate::cluster::tasks::ClusterTasks;
 use crate::jobs::copies::requester::{begin_searches, run_searches};
 use crate::sys::expiring_map::{ExpiringMap, expiring_map};

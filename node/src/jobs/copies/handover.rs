@@ -13,14 +13,14 @@ use attic_p2p::ids::CacheId;
 use attic_store::{CapThreshold, CollectionOptions, Store, StoreError, StorePathHash};
 
 use crate::caches::SharedCache;
+use crate::cluster::log_writer::HasLogWriter;
 use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::network::query::HASHES_MAX;
-use crate::cluster::paths::eviction::{is_standalone, needs_handover};
 use crate::cluster::paths::planner::PathPlanner;
 use crate::cluster::paths::promises::PromiseLedger;
 use crate::cluster::paths::promises::capacity::HandoverRoundResult;
 use crate::cluster::replica::change_error::log_failure;
-use crate::cluster::replica::writer::HasLogWriter;
+use crate::jobs::copies::eviction::needs_handover;
 use crate::jobs::copies::requester::PromiseRequester;
 use crate::jobs::copies::responder::PromiseResponder;
 use crate::sys::clock::until_next_second;
@@ -153,7 +153,7 @@ fn find_handover_candidates(
     // While the bucket is unreachable its paths cannot be evicted, but that alone is no reason to move them. A
     // standalone node, with neither a bucket nor another member, evicts without any handover.
     let can_wait = promises.bucket_copies.is_bucket_unreachable() && !capacity.is_push_waiting();
-    if can_wait || is_standalone(context) || context.connected().is_empty() {
+    if can_wait || context.is_standalone() || context.connected().is_empty() {
         return Ok(None);
     }
     let excess = capacity.excess_bytes()?;

@@ -17,13 +17,13 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::directory::view::PathKey;
 use crate::cluster::exchange::ChunkExchange;
+use crate::cluster::log_writer::HasLogWriter;
 use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::network::query::HASHES_MAX;
 use crate::cluster::paths::announce::PathAnnouncer;
 use crate::cluster::paths::promises::PromiseLedger;
 use crate::cluster::paths::sole_copies::SoleCopyFinder;
 use crate::cluster::replica::change_error::LogChangeError;
-use crate::cluster::replica::writer::HasLogWriter;
 use crate::jobs::copies::attachments::AttachmentCopier;
 use crate::jobs::copies::requester::PromiseRequester;
 use crate::jobs::copies::responder::PromiseResponder;

@@ -7,13 +7,12 @@ use attic_store::{StorePath, StorePathHash};
 
 use crate::api::cluster::{LostPath, LostPaths};
 use crate::caches::SharedCache;
-use crate::cluster::directory::provenance::is_upstream;
+use crate::cluster::context::ClusterContext;
 use crate::cluster::directory::view::PathKey;
 use crate::cluster::membership::members::now;
-use crate::cluster::network::context::ClusterContext;
-use crate::cluster::paths::eviction::is_standalone;
 use crate::cluster::paths::promises::PromiseLedger;
 use crate::cluster::paths::promises::shortage::LostPathList;
+use crate::cluster::provenance::is_upstream;
 
 /// Scans the directory, and stores the result for [`lost_paths`].
 pub(crate) fn count_lost(promises: &PromiseLedger) {
@@ -126,7 +125,7 @@ fn path_without_copy(
         return None;
     }
     // The only member of a cluster may evict its own pushes. That is not a loss, unless it relied on a bucket for them.
-    if is_standalone(context)
+    if context.is_standalone()
         && view.own_record(cache.id, &hash).is_some()
         && !view.was_made_durable(cache.id, hash)
     {

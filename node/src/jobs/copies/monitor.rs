@@ -13,8 +13,8 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use crate::cluster::directory::events::{ClusterEvent, EventSubscription};
+use crate::cluster::log_writer::HasLogWriter;
 use crate::cluster::paths::promises::PromiseLedger;
-use crate::cluster::replica::writer::HasLogWriter;
 use crate::cluster::tasks::ClusterTasks;
 use crate::jobs::copies::lost::count_lost;
 use crate::jobs::copies::repair::{CopyRepairer, RepairResult};

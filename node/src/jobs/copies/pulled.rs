@@ -8,10 +8,10 @@ use std::time::{Duration, Instant};
 
 use attic_store::CollectionOptions;
 
+use crate::cluster::log_writer::HasLogWriter;
 use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::paths::planner::PathPlanner;
 use crate::cluster::replica::change_error::LogChangeError;
-use crate::cluster::replica::writer::HasLogWriter;
 use crate::local_node::rows::for_each_row;
 use crate::sys::worker::{CpuShare, Worker};
 

@@ -14,14 +14,14 @@ use attic_store::StorePathHash;
 use tokio::time::{Instant, sleep};
 
 use crate::api::cluster::CopyShortageCause;
-use crate::cluster::directory::provenance::is_upstream;
-use crate::cluster::network::context::ClusterContext;
+use crate::cluster::context::ClusterContext;
+use crate::cluster::log_writer::HasLogWriter;
 use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::network::query::HASHES_MAX;
 use crate::cluster::paths::flush::flush;
 use crate::cluster::paths::planner::PathPlanner;
 use crate::cluster::paths::promises::shortage::StuckRepairs;
-use crate::cluster::replica::writer::HasLogWriter;
+use crate::cluster::provenance::is_upstream;
 use crate::jobs::copies::requester::PromiseRequester;
 use crate::jobs::copies::responder::PromiseResponder;
 use crate::jobs::copies::shortfalls::{PathsByCache, SOLE_MAX, sole_paths};

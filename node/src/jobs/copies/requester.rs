@@ -13,10 +13,10 @@ use attic_store::StorePathHash;
 use futures::future::join_all;
 use parking_lot::Mutex;
 
+use crate::cluster::log_writer::HasLogWriter;
 use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::network::query::KeepPathsRequest;
 use crate::cluster::paths::promises::PromiseLedger;
-use crate::cluster::replica::writer::HasLogWriter;
 use crate::jobs::copies::responder::PromiseResponder;
 use crate::sys::task::blocking;
 

@@ -20,18 +20,18 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
 use crate::caches::SharedCache;
-use crate::cluster::network::context::ClusterContext;
+use crate::cluster::context::ClusterContext;
+use crate::cluster::log_writer::{HasLogWriter, LogWriter};
 use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::network::query::KeepPathsRequest;
-use crate::cluster::paths::eviction::is_safe_elsewhere;
 use crate::cluster::paths::promises::capacity::ReservationKind;
 use crate::cluster::paths::promises::{LogWriteFuture, PromiseLedger};
 use crate::cluster::replica::change_error::log_failure;
-use crate::cluster::replica::writer::{HasLogWriter, LogWriter};
 use crate::cluster::start::LogWritingComponents;
 use crate::cluster::tasks::ClusterTasks;
 use crate::fetch::download::spec::DownloadPurpose;
 use crate::fetch::source::cluster_path::ClusterPathFetcher;
+use crate::jobs::copies::eviction::is_safe_elsewhere;
 use crate::sys::expiring_map::{ExpiringMap, expiring_map};
 
 /// Replies to the keep requests of other members, and of this node's own repairs. It replies `Promised` only once the

@@ -6,10 +6,10 @@ use std::time::Duration;
 
 use attic_p2p::copies::SweepDepth;
 
+use crate::cluster::log_writer::HasLogWriter;
 use crate::cluster::paths::announce::PathAnnouncer;
 use crate::cluster::paths::planner::PathPlanner;
 use crate::cluster::replica::change_error::LogChangeError;
-use crate::cluster::replica::writer::HasLogWriter;
 use crate::jobs::copies::monitor::ReplicationMonitor;
 use crate::jobs::copies::schedule::RepairSchedule;
 use crate::jobs::copies::sweep::StoreSweeper;

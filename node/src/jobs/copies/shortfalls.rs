@@ -10,7 +10,7 @@ use attic_p2p::ids::CacheId;
 use attic_store::StorePathHash;
 
 use crate::caches::SharedCache;
-use crate::cluster::network::context::ClusterContext;
+use crate::cluster::context::ClusterContext;
 use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::paths::promises::PromiseLedger;
 use crate::cluster::paths::promises::shortage::UncopiedPushes;

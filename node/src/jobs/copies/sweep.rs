@@ -11,9 +11,9 @@ use attic_p2p::copies::SweepDepth;
 use tokio::time::Instant;
 
 use crate::cluster::directory::events::ClusterEvent;
+use crate::cluster::log_writer::HasLogWriter;
 use crate::cluster::paths::planner::PathPlanner;
 use crate::cluster::replica::change_error::LogChangeError;
-use crate::cluster::replica::writer::HasLogWriter;
 use crate::sys::worker::CpuShare;
 
 /// Runs the requested sweeps for the scan worker in `scans.rs`, with a rest after each to limit the CPU use.

@@ -7,7 +7,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::bucket::SharedBucket;
 use crate::bucket::clock::server_time;
-use crate::cluster::network::context::ClusterContext;
+use crate::cluster::context::ClusterContext;
 use crate::cluster::network::request::ReadClock;
 use crate::sys::clock::unix_now;
 

@@ -10,8 +10,8 @@ use tokio::time::timeout_at;
 
 use crate::api::GcReply;
 use crate::api::report::gc_reply;
+use crate::cluster::context::ClusterContext;
 use crate::cluster::directory::events::ClusterEvent;
-use crate::cluster::network::context::ClusterContext;
 use crate::cluster::paths::retention::uses::{ExpireError, HOUR};
 use crate::cluster::replica::change_error::log_failure;
 use crate::jobs::attach::detach_evicted;

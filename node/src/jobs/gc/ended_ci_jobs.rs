@@ -14,9 +14,9 @@ use attic_p2p::signed::Signed;
 
 use crate::caches::announced_nar::AnnouncedNar;
 use crate::cluster::deletion::may_delete;
+use crate::cluster::log_writer::{CommitError, HasLogWriter, PendingCommit};
 use crate::cluster::membership::members::now;
 use crate::cluster::replica::change_error::LogChangeError;
-use crate::cluster::replica::writer::{CommitError, HasLogWriter, PendingCommit};
 use crate::jobs::context::JobClusterParts;
 use crate::jobs::gc::clock::clock_ahead;
 use crate::sys::log::chain;

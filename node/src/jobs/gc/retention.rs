@@ -27,8 +27,8 @@ use attic_store::{CacheName, StoreError, StorePath, StorePathHash};
 
 use crate::api::{EXPIRED_LISTED_MAX, ExpiredPaths, ExpiringPaths, SuspendedExpiry};
 use crate::caches::{Cache, SharedCache};
+use crate::cluster::context::ClusterContext;
 use crate::cluster::deletion::{DeletionBlocked, may_delete};
-use crate::cluster::network::context::ClusterContext;
 use crate::cluster::paths::retention::uses::{ExpireError, HOUR, touch_interval};
 use crate::jobs::context::{JobClusterParts, JobContext};
 use crate::local_node::{LocalNode, retention_period};

@@ -7,11 +7,11 @@ use futures::FutureExt;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::caches::configs::CacheConfigWriter;
+use crate::cluster::log_writer::HasLogWriter;
 use crate::cluster::paths::announce::PathAnnouncer;
 use crate::cluster::paths::retention::PathRetention;
 use crate::cluster::paths::retention::uses::ExpireError;
 use crate::cluster::replica::change_error::LogChangeError;
-use crate::cluster::replica::writer::HasLogWriter;
 use crate::cluster::start::LogWritingComponents;
 use crate::sys::worker::{UNTIL_WOKEN, Worker};
 

@@ -6,14 +6,14 @@ use std::time::Duration;
 use attic_p2p::Multiaddr;
 use tokio::time::sleep;
 
+use crate::cluster::context::ClusterContext;
 use crate::cluster::directory::events::{ClusterEvent, EventSubscription};
 use crate::cluster::files::{ClusterFileError, NAMES, PEERS};
+use crate::cluster::log_writer::HasLogWriter;
 use crate::cluster::network::addresses::AddressBook;
-use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::names::NodeNames;
 use crate::cluster::replica::change_error::LogChangeError;
 use crate::cluster::replica::member_records::MemberRecords;
-use crate::cluster::replica::writer::HasLogWriter;
 use crate::cluster::start::LogWritingComponents;
 use crate::sys::clock::unix_now;
 use crate::sys::file::FileError;

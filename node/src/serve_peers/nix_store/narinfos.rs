@@ -10,7 +10,7 @@ use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
 use parking_lot::Mutex;
 
-use crate::cluster::network::context::ClusterContext;
+use crate::cluster::context::ClusterContext;
 use crate::cluster::network::nix_store_query::{NixStoreReply, encode_paths, path_weight};
 use crate::cluster::requests::nix_store_access::paths_offered_to;
 use crate::sys::expiring_map::{ExpiringMap, MapLimits, expiring_map};

@@ -19,7 +19,7 @@ use crate::auth::Caller;
 use crate::auth::pushers::PushedPaths;
 use crate::caches::Cache;
 use crate::caches::publish_error::PublishError;
-use crate::cluster::network::context::ClusterContext;
+use crate::cluster::context::ClusterContext;
 use crate::cluster::network::query::{PeerReply, PushedByQuery};
 use crate::cluster::replica::change_error::log_failure;
 use crate::service::Services;

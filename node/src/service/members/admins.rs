@@ -10,10 +10,8 @@ use attic_p2p::ids::NodeId;
 use attic_p2p::membership::Role;
 use attic_p2p::membership::certificate::Certificate;
 use attic_p2p::membership::genesis::ClusterKey;
-use attic_p2p::membership::hello::AdmissionRefusal;
 use attic_p2p::membership::rights::MemberRights;
 use attic_p2p::membership::scopes::{CachePattern, Scopes};
-use attic_p2p::membership::ticket::{Ticket, TicketKind};
 use attic_p2p::record::Record;
 use tokio::time::{Instant, timeout};
 
@@ -21,9 +19,7 @@ use crate::api::admins::{MemberRightsChange, MemberRightsReply};
 use crate::api::failure::Failure;
 use crate::api::{ErrorKind, FIRST_CACHE};
 use crate::cluster::directory::events::ClusterEvent;
-use crate::cluster::membership::members::now;
-use crate::cluster::network::query::SecretText;
-use crate::cluster::replica::writer::HasLogWriter;
+use crate::cluster::log_writer::HasLogWriter;
 use crate::jobs::member::cluster_key::is_admin;
 use crate::service::cluster::Cluster;
 use crate::service::errors::add_admin_hint;
@@ -148,62 +144,6 @@ pub(crate) async fn step_down(cluster: &Cluster) -> Result<(), Failure> {
         commit.wait_async().await?;
     }
     Ok(())
-}
-
-/// Gives an existing member the rights of a ticket, and returns whether it did. A counted ticket records its uses, and
-/// applies only at a member's first. A keyless member stays keyless. Blocks on the disk.
-pub(crate) fn redeem_ticket_for(
-    cluster: &Cluster,
-    member: NodeId,
-    text: &str,
-) -> Result<bool, AdmissionRefusal> {
-    let members = &cluster.members;
-    let known = cluster.members.view();
-    let key = members
-        .admin_key()
-        .map_err(|_| AdmissionRefusal::TicketUnknown)?;
-    let ticket: Ticket = text.parse().map_err(|_| AdmissionRefusal::Malformed)?;
-    let ticket_id = ticket.key().id();
-    let rights = known.rights_of(&member);
-    if ticket.genesis() != &known.genesis {
-        return Err(AdmissionRefusal::OtherCluster);
-    }
-    if known.revocations.is_withdrawn(ticket_id) {
-        return Err(AdmissionRefusal::TicketRevoked);
-    }
-    if known.is_admin(&member) {
-        return Ok(false);
-    }
-    let not_after = ticket.terms().not_after;
-    let (mut terms, should_apply) = match ticket.kind() {
-        TicketKind::Counted(_) => members.count_ticket_use(ticket_id, member)?,
-        TicketKind::Open(_) if now() > not_after => {
-            return Err(AdmissionRefusal::TicketExpired { not_after });
-        }
-        // An open ticket can be reused, which could undo `member set`. So it applies only if no rights were ever set.
-        TicketKind::Open(_) => (ticket.terms(), rights.is_none()),
-    };
-    if should_apply {
-        if cluster.is_keyless(member) {
-            let keyless = terms.scopes.keyless();
-            terms.scopes = keyless.map_err(|_| AdmissionRefusal::Malformed)?;
-        }
-        let rights = members.sign_rights(&key, member, (terms.role, terms.scopes), |rights| rights);
-        // There is no need to wait for the log: the member itself waits until the record reaches it.
-        let writer = &cluster.parts.writer;
-        writer.append(vec![Record::Rights(rights)]).detach();
-    }
-    Ok(should_apply)
-}
-
-/// Returns the cluster key if `node` is an administrator that is still in the cluster.
-pub(crate) fn cluster_key_for(cluster: &Cluster, node: NodeId) -> Option<SecretText> {
-    let is_listed_admin = cluster.members.view().is_admin(&node);
-    let key = cluster.members.cluster_key()?;
-    if !is_listed_admin || cluster.view.is_excluded(node) {
-        return None;
-    }
-    Some(SecretText(key.to_text()))
 }
 
 pub(crate) fn require_admin(cluster: &Cluster) -> Result<ClusterKey, Failure> {

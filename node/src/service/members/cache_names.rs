@@ -11,7 +11,7 @@ use crate::caches::Cache;
 use crate::cluster::caches::steps::ApplyStep;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
-use crate::service::members::reactor::apply_changes;
+use crate::service::reactor::apply_changes;
 use crate::service::state::join_state::CacheNameChanges;
 
 /// Frees the names of the cluster's caches, creates the caches, installs their keys, and reconciles the paths of

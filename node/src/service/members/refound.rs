@@ -10,7 +10,7 @@ use crate::api::admins::{ReplaceClusterReply, ReplaceClusterRequest};
 use crate::api::failure::Failure;
 use crate::caches::CacheError;
 use crate::cluster::caches::steps::ApplyStep;
-use crate::cluster::replica::writer::HasLogWriter;
+use crate::cluster::log_writer::HasLogWriter;
 use crate::jobs::keys::retire::retire_local_keys;
 use crate::local_node::LocalNode;
 use crate::service::Services;

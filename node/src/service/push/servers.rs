@@ -11,7 +11,7 @@ use futures::future::join_all;
 use tokio::time::timeout;
 
 use crate::api::own_builds::{ServerCopyState, UnreplicatedBuilds};
-use crate::cluster::network::context::ClusterContext;
+use crate::cluster::context::ClusterContext;
 use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::network::query::KeepPathsRequest;
 use crate::cluster::paths::sole_copies::SoleCopyFinder;

@@ -38,7 +38,7 @@ use crate::caches::publish_error::PublishError;
 use crate::caches::push::PushAttribution;
 use crate::caches::signatures::{check_required, is_signed};
 use crate::caches::{Cache, SharedCache};
-use crate::cluster::network::context::ClusterContext;
+use crate::cluster::context::ClusterContext;
 use crate::cluster::network::query::{PeerQuery, SignReply, SignRequest};
 use crate::service::access::member_rights;
 use crate::service::cluster::Cluster;

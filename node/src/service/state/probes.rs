@@ -9,7 +9,7 @@ use tokio::time::timeout;
 
 use crate::auto_push::queue::QueueHealth;
 use crate::bucket::SharedBucket;
-use crate::cluster::network::context::ClusterContext;
+use crate::cluster::context::ClusterContext;
 use crate::jobs::gc::clock::ahead_of_members;
 use crate::sys::clock::unix_now;
 

@@ -16,8 +16,8 @@ use crate::caches::settings::KEYS_MAX;
 use crate::caches::{Cache, CacheError};
 use crate::cluster::caches::configs::CacheConfigWriter;
 use crate::cluster::files::ClusterFileError;
+use crate::cluster::log_writer::PendingCommit;
 use crate::cluster::replica::change_error::LogChangeError;
-use crate::cluster::replica::writer::PendingCommit;
 
 impl CacheConfigWriter {
     /// Republishes each configuration with unmerged concurrent changes, ended keys that an older release brought back,

@@ -13,8 +13,8 @@ use attic_store::CacheName;
 use crate::caches::{Cache, CacheError, SharedCache};
 use crate::cluster::caches::configs::CacheConfigWriter;
 use crate::cluster::files::ClusterFileError;
+use crate::cluster::log_writer::PendingCommit;
 use crate::cluster::replica::change_error::LogChangeError;
-use crate::cluster::replica::writer::PendingCommit;
 use crate::sys::random::random;
 
 impl CacheConfigWriter {

@@ -16,8 +16,8 @@ use tokio::time::timeout;
 
 use crate::bucket::ReadError;
 use crate::bucket::confirm::NarsToConfirm;
+use crate::cluster::context::ClusterContext;
 use crate::cluster::directory::view::PathKey;
-use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::network::query::HASHES_MAX;
 use crate::cluster::network::request::FindInBucket;

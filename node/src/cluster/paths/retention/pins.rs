@@ -19,10 +19,10 @@ use thiserror::Error;
 use tokio::runtime::Handle;
 
 use crate::caches::{Cache, SharedCache};
-use crate::cluster::network::context::ClusterContext;
+use crate::cluster::context::ClusterContext;
+use crate::cluster::log_writer::PendingCommit;
 use crate::cluster::paths::retention::PathRetention;
 use crate::cluster::replica::change_error::LogChangeError;
-use crate::cluster::replica::writer::PendingCommit;
 use crate::sys::clock::unix_now;
 
 impl PathRetention {

@@ -12,9 +12,9 @@ use thiserror::Error;
 
 use crate::caches::{Cache, SharedCache};
 use crate::cluster::directory::view::PathKey;
+use crate::cluster::log_writer::PendingCommit;
 use crate::cluster::paths::retention::{PathRetention, RetentionReason};
 use crate::cluster::replica::change_error::LogChangeError;
-use crate::cluster::replica::writer::PendingCommit;
 use crate::local_node::retention_period;
 use crate::local_node::rows::{for_each_page, for_each_row};
 use crate::sys::clock::unix_now;

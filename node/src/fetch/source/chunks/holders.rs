@@ -14,10 +14,10 @@ use futures::future::BoxFuture;
 
 use crate::bucket::SharedBucket;
 use crate::caches::announced_nar::AnnouncedNar;
+use crate::cluster::context::ClusterContext;
 use crate::cluster::directory::events::{ClusterEvent, EventSubscription};
-use crate::cluster::directory::provenance::NarProvenance;
 use crate::cluster::exchange::bucket::BUCKET;
-use crate::cluster::network::context::ClusterContext;
+use crate::cluster::provenance::NarProvenance;
 use crate::cluster::requests::delta_bases::{BaseCandidate, choose_base, find_candidates};
 use crate::cluster::requests::finder::PathFinder;
 use crate::fetch::download::chunk_map::ChunkMap;

@@ -13,8 +13,8 @@ use attic_p2p::fetch::SourceTier;
 use attic_p2p::ids::NodeId;
 use attic_p2p::link_speed::LinkSpeed;
 
+use crate::cluster::context::ClusterContext;
 use crate::cluster::exchange::ChunkExchange;
-use crate::cluster::network::context::ClusterContext;
 use crate::fetch::source::queue_positions::QueuePositions;
 
 /// Ranks slow wired holders after wireless ones. `ClusterHolders` calls it for each NAR, and it never blocks.

@@ -11,7 +11,7 @@ use attic_p2p::ids::{CacheId, NodeId};
 use attic_store::{FAMILY_NAR_LEN_MIN, PathInfo};
 use parking_lot::Mutex;
 
-use crate::cluster::network::context::ClusterContext;
+use crate::cluster::context::ClusterContext;
 use crate::cluster::requests::delta_bases::{BaseCandidate, choose_base, find_candidates};
 use crate::fetch::source::deltas::DeltaDecoder;
 use crate::fetch::source::nix_stores::member::MemberStore;

@@ -15,8 +15,8 @@ use attic_p2p::link::{PeerLink, Reachability};
 use attic_p2p::link_speed::TransferSample;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::cluster::context::ClusterContext;
 use crate::cluster::exchange::{BanCause, ChunkExchange};
-use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::nix_store_query::{NixStoreQuery, NixStoreReply};
 use crate::fetch::source::nix_stores::progress::PieceProgress;
 use crate::fetch::source::nix_stores::window::{PiecePermit, PieceWindow};

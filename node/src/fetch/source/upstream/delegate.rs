@@ -20,8 +20,8 @@ use tokio::sync::mpsc::Sender;
 use tokio::time::timeout;
 
 use crate::caches::Cache;
+use crate::cluster::context::ClusterContext;
 use crate::cluster::directory::events::ClusterEvent;
-use crate::cluster::network::context::ClusterContext;
 use crate::cluster::network::query::NarPullRequest;
 use crate::cluster::paths::planner::PathPlanner;
 use crate::cluster::requests::finder::PathFinder;

@@ -4,18 +4,21 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use attic_p2p::ids::NodeId;
+use attic_p2p::membership::hello::AdmissionRefusal;
+use attic_p2p::membership::ticket::{Ticket, TicketKind};
+use attic_p2p::record::Record;
 use attic_p2p::signed::Signed;
 use tokio::time::timeout;
 
+use crate::cluster::membership::members::now;
 use crate::cluster::network::nix_store_query::NixStoreQuery;
 use crate::cluster::network::peer_exchange::{self, peers_for};
-use crate::cluster::network::query::{PeerQuery, PeerReply};
+use crate::cluster::network::query::{PeerQuery, PeerReply, SecretText};
 use crate::cluster::replica::change_error::log_failure;
 use crate::cluster::requests::countersign::sign_for_peer;
 use crate::service::Services;
 use crate::service::caches::pushed_by::reply_to_pushed_by;
 use crate::service::cluster::Cluster;
-use crate::service::members::admins;
 use crate::service::push::sign_for_peer::sign_for;
 use crate::service::status::health_reports;
 use crate::sys::clock::unix_now;
@@ -107,12 +110,10 @@ fn respond_blocking(cluster: &Arc<Cluster>, from: NodeId, query: PeerQuery) -> O
         PeerQuery::KeepAttachments(request) => {
             log_failure(cluster.copier.reply_to_request(from, request)).map(PeerReply::Keep)
         }
-        PeerQuery::ClusterKey => Some(PeerReply::ClusterKey(admins::cluster_key_for(
-            cluster, from,
-        ))),
+        PeerQuery::ClusterKey => Some(PeerReply::ClusterKey(cluster_key_for(cluster, from))),
         PeerQuery::IsAdmin => Some(PeerReply::IsAdmin(cluster.members.is_admin())),
         // The sender, already a member, requests the rights of a ticket.
-        PeerQuery::Redeem(ticket) => Some(PeerReply::Redeem(admins::redeem_ticket_for(
+        PeerQuery::Redeem(ticket) => Some(PeerReply::Redeem(redeem_ticket_for(
             cluster, from, &ticket.0,
         ))),
         PeerQuery::Claims(report) => Some(PeerReply::Claims(
@@ -155,6 +156,62 @@ fn respond_blocking(cluster: &Arc<Cluster>, from: NodeId, query: PeerQuery) -> O
         | PeerQuery::Sync(_)
         | PeerQuery::Health => None,
     }
+}
+
+/// Gives an existing member the rights of a ticket, and returns whether it did. A counted ticket records its uses, and
+/// applies only at a member's first. A keyless member stays keyless. Blocks on the disk.
+fn redeem_ticket_for(
+    cluster: &Cluster,
+    member: NodeId,
+    text: &str,
+) -> Result<bool, AdmissionRefusal> {
+    let members = &cluster.members;
+    let known = cluster.members.view();
+    let key = members
+        .admin_key()
+        .map_err(|_| AdmissionRefusal::TicketUnknown)?;
+    let ticket: Ticket = text.parse().map_err(|_| AdmissionRefusal::Malformed)?;
+    let ticket_id = ticket.key().id();
+    let rights = known.rights_of(&member);
+    if ticket.genesis() != &known.genesis {
+        return Err(AdmissionRefusal::OtherCluster);
+    }
+    if known.revocations.is_withdrawn(ticket_id) {
+        return Err(AdmissionRefusal::TicketRevoked);
+    }
+    if known.is_admin(&member) {
+        return Ok(false);
+    }
+    let not_after = ticket.terms().not_after;
+    let (mut terms, should_apply) = match ticket.kind() {
+        TicketKind::Counted(_) => members.count_ticket_use(ticket_id, member)?,
+        TicketKind::Open(_) if now() > not_after => {
+            return Err(AdmissionRefusal::TicketExpired { not_after });
+        }
+        // An open ticket can be reused, which could undo `member set`. So it applies only if no rights were ever set.
+        TicketKind::Open(_) => (ticket.terms(), rights.is_none()),
+    };
+    if should_apply {
+        if cluster.is_keyless(member) {
+            let keyless = terms.scopes.keyless();
+            terms.scopes = keyless.map_err(|_| AdmissionRefusal::Malformed)?;
+        }
+        let rights = members.sign_rights(&key, member, (terms.role, terms.scopes), |rights| rights);
+        // There is no need to wait for the log: the member itself waits until the record reaches it.
+        let writer = &cluster.parts.writer;
+        writer.append(vec![Record::Rights(rights)]).detach();
+    }
+    Ok(should_apply)
+}
+
+/// Returns the cluster key if `node` is an administrator that is still in the cluster.
+fn cluster_key_for(cluster: &Cluster, node: NodeId) -> Option<SecretText> {
+    let is_listed_admin = cluster.members.view().is_admin(&node);
+    let key = cluster.members.cluster_key()?;
+    if !is_listed_admin || cluster.view.is_excluded(node) {
+        return None;
+    }
+    Some(SecretText(key.to_text()))
 }
 
 /// The wait for downloads to be stored is short, because the requester's Nix is waiting too.

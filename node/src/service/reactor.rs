@@ -10,12 +10,12 @@ use tokio::sync::mpsc;
 use crate::cluster::caches::applier::DirectoryApplier;
 use crate::cluster::caches::steps::{ApplyStep, ApplySteps, steps_at_start};
 use crate::cluster::directory::events::ClusterEvent;
+use crate::cluster::log_writer::HasLogWriter;
 use crate::cluster::replica::driver::{ReactorEvent, ReactorQueues};
-use crate::cluster::replica::writer::HasLogWriter;
 use crate::cluster::start::LogWritingComponents;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
-use crate::service::members::peer_requests::respond;
+use crate::service::peer_requests::respond;
 use crate::sys::task::spawn;
 
 /// Handles events until the channels close. Read-only queries have their own queue, so that they can overtake others.

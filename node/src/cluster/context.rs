@@ -138,6 +138,11 @@ impl ClusterContext {
             && self.view.directory().has_durable_records()
     }
 
+    /// Returns whether the cluster has no bucket and no other member. The node then evicts as if it were in no cluster.
+    pub(crate) fn is_standalone(&self) -> bool {
+        self.local.bucket.get().is_none() && self.view.is_only_member()
+    }
+
     pub(crate) fn is_keeper(&self) -> bool {
         self.local.bucket.get().is_some() && self.view.acts_as_keeper(self.me)
     }

@@ -9,10 +9,9 @@ use attic_store::record::PathRow;
 use attic_store::{CacheName, EvictDecision, PathInfo, StorePathHash};
 
 use crate::caches::SharedCache;
-use crate::cluster::directory::provenance::is_upstream;
-use crate::cluster::network::context::ClusterContext;
 use crate::cluster::paths::announce::PathAnnouncer;
 use crate::cluster::paths::promises::PromiseLedger;
+use crate::cluster::provenance::is_upstream;
 use crate::local_node::LocalNode;
 
 /// The role that this node's copy of a path has in the cluster.
@@ -25,7 +24,7 @@ enum CopyRole {
     /// This node has promised the path, or nobody has, so this may be the last copy. The value says whether a copy in
     /// the bucket allows the eviction. After `Unconfirmed`, the store has the bucket checked, and asks again.
     Needed(EvictDecision),
-    /// Only other members have promised the path, or the cluster no longer lists it, or this node [`is_standalone`].
+    /// Only other members have promised the path, or the cluster no longer lists it, or this node is standalone.
     Spare,
 }
 
@@ -68,7 +67,7 @@ pub(crate) fn eviction_clearance(
 fn copy_role(announcer: &PathAnnouncer, id: CacheId, row: &PathRow) -> CopyRole {
     let promises = &announcer.promises;
     let hash = *row.info.path.hash();
-    if is_standalone(&promises.context) {
+    if promises.context.is_standalone() {
         CopyRole::Spare
     } else if announcer.is_pending(id, &hash) {
         // This is checked before the promises, because a path stops being pending once its promise is logged.
@@ -94,11 +93,6 @@ pub(crate) fn is_safe_elsewhere(
     let path = (cache.id, *info.path.hash());
     let copy = CopyRole::Needed(promises.bucket_copies.clearance(path));
     may_evict(copy, || is_upstream(&promises.context.local, cache, info)) != EvictDecision::Refused
-}
-
-/// Returns whether the cluster has no bucket and no other member. The node then evicts as if it were in no cluster.
-pub(crate) fn is_standalone(context: &ClusterContext) -> bool {
-    context.local.bucket.get().is_none() && context.view.is_only_member()
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use attic_p2p::ids::{CacheId, RecordId};
 use attic_p2p::record::Record;
+use attic_p2p::replica::ReplicaBacklog;
 use bytes::Bytes;
 use thiserror::Error;
 use tokio::runtime::Handle;
@@ -13,7 +14,6 @@ use tokio::time::timeout;
 
 use crate::caches::SharedCache;
 use crate::cluster::membership::reader_keys::PrivateCacheKeys;
-use crate::cluster::replica::driver::{BucketSegments, RecordBatch, UNWRITTEN_MAX};
 use crate::sys::log::chain;
 use crate::sys::task::blocking;
 
@@ -136,6 +136,22 @@ impl LogWriter {
     }
 }
 
+/// Records that a [`LogWriter`] sends to the replica, for this node's log.
+#[derive(Debug)]
+pub(crate) struct RecordBatch {
+    pub(crate) records: Vec<Record>,
+    /// The driver sends true once the log has all the records, and false if it has refused any.
+    pub(crate) receipt: oneshot::Sender<bool>,
+}
+
+/// Log segments that are in the bucket but missing locally.
+#[derive(Debug)]
+pub(crate) struct BucketSegments {
+    pub(crate) segments: Vec<Bytes>,
+    /// The driver signals this once the replica has applied the segments that fit its logs.
+    pub(crate) applied: oneshot::Sender<()>,
+}
+
 /// Queued records that the caller must wait for or detach. Each receiver yields whether the log accepted its batch.
 #[must_use = "a change is done only when the log has it"]
 #[derive(Default)]
@@ -218,6 +234,8 @@ impl HasLogWriter for LogWriter {
     }
 }
 
+/// Producers wait once this many bytes of records are queued. Any one batch fits into the rest of the replica's queue.
+pub(crate) const UNWRITTEN_MAX: usize = ReplicaBacklog::QUEUED_BYTES_MAX / 4;
 /// The maximum number of records that one `Durable` record names.
 const DURABLE_MAX: usize = 256;
 const WAIT_MAX: Duration = Duration::from_secs(20);
