@@ -16,23 +16,19 @@ use crate::api::builds::{
     BuildingMember, NixCommand, OfferedOutputs, main_output,
 };
 use crate::build_once::own::{ClaimedBuilds, build_id};
-use crate::cluster::context::ClusterContext;
-use crate::cluster::network::names::NodeNames;
+use crate::cluster::member::Member;
 use crate::cluster::requests::claims::BuildClaimExchange;
 use crate::fetch::source::nix_stores::NixStoreSource;
-use crate::local_node::LocalNode;
 use crate::sys::expiring_map::{ExpiringMap, expiring_map};
 
 pub(crate) mod own;
 
 /// Handles the requests and reports of this machine's build hook. There is one for each cluster membership.
 pub(crate) struct BuildAdvisor {
+    member: Arc<Member>,
     /// Exchanges claims with the other members, and has the table of all known claims.
     pub(crate) exchange: Arc<BuildClaimExchange>,
     pub(crate) own: Arc<ClaimedBuilds>,
-    local: Arc<LocalNode>,
-    context: ClusterContext,
-    names: Arc<NodeNames>,
     nix_stores: Arc<NixStoreSource>,
     /// The wait state of each Nix command, by its process id, with the time of its last request.
     waiters: Mutex<BTreeMap<u32, (BuildWaiter, Instant)>>,
@@ -43,23 +39,17 @@ pub(crate) struct BuildAdvisor {
 }
 
 impl BuildAdvisor {
-    pub(crate) fn new(
-        local: Arc<LocalNode>,
-        context: ClusterContext,
-        names: Arc<NodeNames>,
-        nix_stores: Arc<NixStoreSource>,
-    ) -> Self {
+    pub(crate) fn new(member: Arc<Member>, nix_stores: Arc<NixStoreSource>) -> Self {
+        let context = &member.context;
         let exchange = Arc::new(BuildClaimExchange::new(context.clone()));
-        let own = ClaimedBuilds::new(Arc::clone(&local), context.clone(), Arc::clone(&exchange));
+        let own = ClaimedBuilds::new(context.clone(), Arc::clone(&exchange));
         Self {
             own: Arc::new(own),
             waiters: Mutex::default(),
             awaited: Mutex::new(expiring_map(AWAITED_TTL, AWAITED_MAX)),
             counted: Mutex::new(expiring_map(WAITER_TTL, AWAITED_MAX)),
             exchange,
-            local,
-            context,
-            names,
+            member,
             nix_stores,
         }
     }
@@ -113,7 +103,7 @@ impl BuildAdvisor {
                 BuildEndEvent::Ended => self.own.end(build),
                 BuildEndEvent::Fetched => self.count_fetched(build),
                 BuildEndEvent::NotFetched => {
-                    self.local.metrics.builds.not_fetched.inc();
+                    self.member.context.local.metrics.builds.not_fetched.inc();
                     self.with_waiter(command, |waiter| {
                         self.exchange
                             .read(|claims, _| waiter.fetch_failed(claims, build))
@@ -144,14 +134,15 @@ impl BuildAdvisor {
     }
 
     fn decide_advice(&self, command: &NixCommand, outputs: &[StorePath]) -> BuildAdvice {
+        let local = &self.member.context.local;
         // Outputs may come from the builder's Nix store, so a node that fetches from no such store never waits.
-        if !self.local.config.nix_store.take {
+        if !local.config.nix_store.take {
             return BuildAdvice::Build;
         }
         let Some(build) = build_id(outputs) else {
             return BuildAdvice::Build;
         };
-        let name_of = |cache: CacheId| Some(self.local.caches.find_shared(&cache)?.name.clone());
+        let name_of = |cache: CacheId| Some(local.caches.find_shared(&cache)?.name.clone());
         let uses = |cache| name_of(cache).is_some_and(|name| command.caches.contains(&name));
         let advice = self.with_waiter(command, |waiter| {
             self.exchange
@@ -189,7 +180,7 @@ impl BuildAdvisor {
         if counted.find(&build, now).is_none() {
             counted.insert(build, (), 1, now);
             let result = self.exchange.read(|claims, _| claims.result(build));
-            let metrics = &self.local.metrics.builds;
+            let metrics = &self.member.context.local.metrics.builds;
             metrics.fetched.inc();
             let seconds = result.map_or(0.0, |builder| builder.time.as_secs_f64());
             metrics.saved.inc_by(seconds);
@@ -201,7 +192,8 @@ impl BuildAdvisor {
         let mut waiters = self.waiters.lock();
         let now = Instant::now();
         waiters.retain(|_, (_, used)| now - *used < WAITER_TTL);
-        let new = || (BuildWaiter::new(self.local.config.build_once.wait_max), now);
+        let local = &self.member.context.local;
+        let new = || (BuildWaiter::new(local.config.build_once.wait_max), now);
         let (waiter, used) = waiters.entry(command.id).or_insert_with(new);
         *used = now;
         work(waiter)
@@ -209,7 +201,10 @@ impl BuildAdvisor {
 
     fn describe_builder(&self, builder: claims::PeerBuildInfo) -> BuildingMember {
         BuildingMember {
-            member: self.names.display_name(&self.context.network, builder.node),
+            member: self
+                .member
+                .names
+                .display_name(&self.member.context.network, builder.node),
             seconds: builder.time.as_secs_f64().round() as u64,
         }
     }

@@ -1,19 +1,21 @@
 //! The components that a node runs as a member of a cluster.
 //!
-//! | folder | contents |
+//! | module | contents |
 //! |---|---|
 //! | [`caches`] | the settings and keys of the cluster's caches, and their effects on this node |
 //! | [`paths`] | this node's records about paths: announcements, promises to keep a copy, pins, reads, removals |
 //! | [`requests`] | lookups and other requests to members |
-//! | [`replica`] | the task that replicates the logs, and the writer of this node's log |
-//! | [`membership`] | certificates, tickets, revocations, and the keys of private caches |
+//! | [`replica`] | the task that replicates the logs, and this node's membership records |
 //! | [`network`] | the connected members, their addresses, and the messages between them |
+//! | [`context`] | the handles that all of the above share, such as the [`log_writer`] |
+//! | [`membership`] | certificates, tickets, revocations, and the keys of private caches |
 //! | [`directory`] | the logs on disk, queries on them, and signals of their changes |
 //!
-//! A folder imports only from the folders below it in this table. [`start`] creates the components, and
-//! [`Cluster`](crate::service::cluster::Cluster) owns them. [`slot`] lends them to code that outlives a membership,
-//! [`tasks`] owns their background tasks, and [`files`] stores the membership on disk. [`deletion`] decides whether
-//! deleting by age is safe, and `clock` supplies the protocol's time.
+//! A module imports only from those below it in this table. [`start`] creates the context and the [`member`], which has
+//! the components, and [`Cluster`](crate::service::cluster::Cluster) owns them. [`slot`] lends them to code that
+//! outlives a membership, [`tasks`] owns their background tasks, and [`files`] stores the membership on disk.
+//! [`provenance`] keeps shared chunks from leaking private data, [`deletion`] decides whether deleting by age is safe,
+//! and `clock` supplies the protocol's time.
 //!
 //! Locks must be taken in this order: `CacheConfigWriter::editing`, `DirectoryApplier::adopting`,
 //! `PathAnnouncer::paging_lock`, `PathLocks`, `PathAnnouncer::outbox`, `DirectoryView::sync_lock`, the replica.
@@ -27,6 +29,7 @@ pub(crate) mod error;
 pub(crate) mod exchange;
 pub(crate) mod files;
 pub(crate) mod log_writer;
+pub(crate) mod member;
 pub(crate) mod membership;
 pub(crate) mod network;
 pub(crate) mod paths;

@@ -9,9 +9,13 @@
 //! | `LocalNode` | `local_node.rs` | what needs no network: configuration, store, caches, this machine's Nix store, metrics |
 //! | `JobContext` | `jobs/context.rs` | what the background jobs of every node share, such as the history of collections |
 //! | `PathResolver` | `fetch/resolve.rs` | the downloads and the upstreams |
-//! | `Cluster` | `service/cluster.rs` | what ends when the node leaves: members, lookups, tasks, `LogWritingComponents`, `ClusterContext` |
-//! | `LogWritingComponents` | `cluster/start.rs` | the parts that write this node's log or follow the directory: announcer, promises, retention |
-//! | `ClusterContext` | `cluster/context.rs` | the handles that a cluster's parts share: network, directory, events, `LocalNode` |
+//! | `Cluster` | `service/cluster.rs` | what ends when the node leaves: the `Member`, and its sources, providers and jobs |
+//! | `Member` | `cluster/member.rs` | the context, and the components of the `cluster` layer, such as announcer, promises and finder |
+//! | `ClusterContext` | `cluster/context.rs` | what exists before the first component: network, directory, log, membership, bucket, `LocalNode` |
+//!
+//! A component of a cluster holds the context and the components that it calls, in private fields. Above the `cluster`
+//! layer, it may hold the `Member` instead. It reaches the directory as `context.view`, and the local node
+//! as `context.local`.
 //!
 //! # A fetch
 //!
@@ -31,7 +35,8 @@
 //! 4. `service/push.rs` has `caches/publish.rs` sign and publish the paths. Without the key, `service/push/signing.rs`
 //!    has a member sign.
 //! 5. `cluster/paths/announce.rs` announces the paths to the cluster.
-//! 6. `jobs/copies.rs` has other members keep copies, and `jobs/bucket.rs` writes to the bucket.
+//! 6. `service/reactor.rs` sees the new records in the directory, and queues their paths for the jobs.
+//! 7. `jobs/copies.rs` has other members keep copies, and `jobs/bucket.rs` writes to the bucket.
 //!
 //! `nix copy` passes `http/upload.rs` and `service/push/upload.rs` instead of the first three, and attic's client
 //! passes `attic.rs` in the same folders.

@@ -67,7 +67,7 @@ struct TaskAbortGuard(Arc<Services>);
 impl Drop for TaskAbortGuard {
     fn drop(&mut self) {
         if let Some(cluster) = self.0.set_cluster(None) {
-            cluster.tasks.abort();
+            cluster.context.tasks.abort();
         }
         self.0.resolver.downloads.cancel();
     }

@@ -31,6 +31,7 @@ use crate::fetch::ahead::Prefetcher;
 use crate::fetch::download::Downloads;
 use crate::fetch::resolve::PathResolver;
 use crate::fetch::source::upstream::UpstreamSource;
+use crate::fetch::source::upstream::delegate::DelegateFinder;
 use crate::jobs::bucket::check::BucketChecker;
 use crate::jobs::context::JobContext;
 use crate::local_node::LocalNode;
@@ -164,7 +165,7 @@ impl Services {
     /// Whether the node is running and has contacted its cluster.
     pub(crate) fn is_ready(&self) -> bool {
         let cluster = self.cluster.get();
-        let has_synced = cluster.is_none_or(|cluster| cluster.finder.has_synced());
+        let has_synced = cluster.is_none_or(|cluster| cluster.member.finder.has_synced());
         self.running.load(Ordering::Acquire) && !self.cluster.is_starting() && has_synced
     }
 
@@ -179,15 +180,15 @@ impl Services {
     pub(crate) fn set_cluster(&self, cluster: Option<Arc<Cluster>>) -> Option<Arc<Cluster>> {
         let next = cluster.as_deref();
         let announcer =
-            next.map(|cluster| cluster.parts.announcer.clone() as Arc<dyn ClusterPublishing>);
+            next.map(|cluster| cluster.member.announcer.clone() as Arc<dyn ClusterPublishing>);
         self.local.publisher.cluster.set(announcer);
-        let for_jobs = next.map(|cluster| Arc::new(cluster.for_jobs()));
-        self.jobs.cluster.set(for_jobs);
+        let member = next.map(|cluster| Arc::clone(&cluster.member));
+        self.jobs.cluster.set(member.clone());
         if next.is_none() {
             self.jobs.history.set_next_bucket_run(None);
         }
         // This node reads upstreams through nearby delegates, so that a LAN downloads a NAR once.
-        let delegates = next.map(|cluster| Arc::new(cluster.delegates()));
+        let delegates = member.map(|member| Arc::new(DelegateFinder::new(member)));
         self.resolver.upstreams.set_delegates(delegates);
         let sources = next.map(|cluster| Arc::clone(&cluster.sources));
         self.resolver.cluster.set(sources);
@@ -210,10 +211,10 @@ impl Services {
             && let Some(why) = &mut offer.cannot_sign
         {
             let name = &self.local.config.nix_store.local_builds_cache;
-            if cluster.is_keyless(cluster.context.me) {
+            if cluster.context.is_keyless(cluster.context.me) {
                 KEYLESS_BUILDS.clone_into(why);
             } else if let Some(cache) = self.local.caches.find(name.as_str()) {
-                let command = cluster.view.command_to_allow_writing(&cache);
+                let command = cluster.context.view.command_to_allow_writing(&cache);
                 *why = format!("{why}: an administrator allows that with {command}");
             }
         }
@@ -293,14 +294,14 @@ impl Services {
 
     fn announced_path(&self, cache: &Cache, hash: &StorePathHash) -> Option<PathInfo> {
         let (shared, cluster) = self.as_shared(cache)?;
-        Some(cluster.view.path(shared.id, hash)?.info)
+        Some(cluster.context.view.path(shared.id, hash)?.info)
     }
 
     /// Returns a cache's pins, or those of one name. The cluster's logs take precedence, since the store's copy lags
     /// behind them, for a long time if the disk is full. Blocks on the disk.
     pub(crate) fn pins(&self, cache: &Cache, name: Option<&str>) -> Result<Vec<Pin>, StoreError> {
         let cluster = self.cluster.get();
-        let logged = cluster.and_then(|cluster| cluster.parts.retention.logged_pins(cache, name));
+        let logged = cluster.and_then(|cluster| cluster.member.retention.logged_pins(cache, name));
         match (logged, name) {
             (Some(mut pins), _) => {
                 pins.sort_by_key(|pin| (pin.name.clone(), Reverse(pin.created_at)));

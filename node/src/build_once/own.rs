@@ -25,13 +25,11 @@ use crate::auto_push::queue::{has_stopped_worker, may_push_any};
 use crate::caches::Cache;
 use crate::cluster::context::ClusterContext;
 use crate::cluster::requests::claims::BuildClaimExchange;
-use crate::local_node::LocalNode;
 use crate::sys::task::blocking;
 use crate::sys::worker::{UNTIL_WOKEN, Worker};
 
 /// The claimed builds. `BuildAdvisor` adds and renews them, and [`BuildWatcher`] ends them.
 pub(crate) struct ClaimedBuilds {
-    local: Arc<LocalNode>,
     context: ClusterContext,
     exchange: Arc<BuildClaimExchange>,
     builds: Mutex<BTreeMap<BuildId, ClaimedBuild>>,
@@ -100,13 +98,8 @@ impl Worker for BuildWatcher {
 }
 
 impl ClaimedBuilds {
-    pub(super) fn new(
-        local: Arc<LocalNode>,
-        context: ClusterContext,
-        exchange: Arc<BuildClaimExchange>,
-    ) -> Self {
+    pub(super) fn new(context: ClusterContext, exchange: Arc<BuildClaimExchange>) -> Self {
         Self {
-            local,
             context,
             exchange,
             builds: Mutex::default(),
@@ -122,8 +115,8 @@ impl ClaimedBuilds {
         outputs: &[StorePath],
         time: Duration,
     ) -> Option<(BuildId, CacheId)> {
-        let store = &self.local.nix_store;
-        let caches = &self.local.caches;
+        let store = &self.context.local.nix_store;
+        let caches = &self.context.local.caches;
         let is_paused = matches!(
             store.switch.state(),
             ShareState::Paused { .. } | ShareState::PausedByHook
@@ -143,7 +136,7 @@ impl ClaimedBuilds {
             return None;
         }
         let id = cache.settings.shared_as?;
-        let privacy = self.local.privacy.now();
+        let privacy = self.context.local.privacy.now();
         let is_private = |path: &StorePath| privacy.audience_of_hash(id, path.hash()).excludes(id);
         if outputs.iter().any(is_private) {
             return None;
@@ -180,7 +173,7 @@ impl ClaimedBuilds {
         };
         self.exchange
             .change(|claims, now| claims.confirm(build, time, now));
-        self.local.metrics.builds.claimed.inc();
+        self.context.local.metrics.builds.claimed.inc();
     }
 
     pub(super) fn release(&self, build: BuildId) {
@@ -249,7 +242,7 @@ impl ClaimedBuilds {
     }
 
     fn is_going_to_be_withheld(&self, own: &ClaimedBuild) -> bool {
-        let store = &self.local.nix_store;
+        let store = &self.context.local.nix_store;
         let Some(output) = main_output(&own.outputs) else {
             return false;
         };
@@ -264,7 +257,7 @@ impl ClaimedBuilds {
 
     /// Finishes a claim if members can fetch the outputs, and releases it if they never will. Blocks on the disk.
     fn finish_or_release(&self, build: BuildId, own: &ClaimedBuild) {
-        let local = &self.local;
+        let local = &self.context.local;
         let silence = own.renewed.elapsed();
         let is_offered = |path: &StorePath| {
             if own.is_pushed {
@@ -304,7 +297,7 @@ impl ClaimedBuilds {
 
     /// Whether the outputs exist, and the push's filter excludes nothing that they need. Blocks on the disk.
     fn is_pushable(&self, build: BuildId, own: &ClaimedBuild) -> bool {
-        let store = &self.local.nix_store;
+        let store = &self.context.local.nix_store;
         if own.filter.is_empty() || own.passes_filter {
             let exists = |path: &StorePath| store.is_valid(path) || self.is_cached(own, path);
             return own.outputs.iter().all(exists);
@@ -345,7 +338,7 @@ impl ClaimedBuilds {
     }
 
     fn is_cached(&self, own: &ClaimedBuild, path: &StorePath) -> bool {
-        let row = self.local.store.path(&own.cache.name, path.hash());
+        let row = self.context.local.store.path(&own.cache.name, path.hash());
         matches!(row, Ok(Some(_)))
     }
 

@@ -5,18 +5,26 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use attic_p2p::copies::{CacheMembers, LocalNodeState};
 use attic_p2p::fetch::SourceTier;
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::network::NetworkHandle;
 use parking_lot::Mutex;
 
+use crate::bucket::SharedBucket;
 use crate::caches::audience::{Audience, PrivateCacheId, UnknownAudienceCause};
 use crate::cluster::directory::events::ClusterEvents;
 use crate::cluster::directory::view::{DirectoryView, PathKey};
+use crate::cluster::exchange::ChunkExchange;
+use crate::cluster::log_writer::LogWriter;
+use crate::cluster::membership::members::{MembershipState, now};
+use crate::cluster::membership::reader_keys::PrivateCacheKeys;
+use crate::cluster::tasks::ClusterTasks;
 use crate::local_node::LocalNode;
+use crate::sys::task::blocking;
 
-/// Bundles the network, the directory and the local node for the cluster's jobs, sources and request handlers. It is
-/// cheap to clone, and all clones share their state.
+/// Everything of a membership that exists before its first component. It is cheap to clone, and all clones share their
+/// state.
 #[derive(Clone)]
 pub(crate) struct ClusterContext {
     pub(crate) me: NodeId,
@@ -24,11 +32,34 @@ pub(crate) struct ClusterContext {
     pub(crate) view: DirectoryView,
     pub(crate) events: ClusterEvents,
     pub(crate) local: Arc<LocalNode>,
+    pub(crate) log: Arc<LogWriter>,
+    pub(crate) members: Arc<MembershipState>,
+    pub(crate) reader_keys: Arc<PrivateCacheKeys>,
+    /// The cluster's S3 bucket, if this node has access to it.
+    pub(crate) bucket: Option<Arc<SharedBucket>>,
+    /// The state of chunk transfers with peers, such as the upload limit, the traffic counters and the bans.
+    pub(crate) exchange: ChunkExchange,
+    pub(crate) tasks: ClusterTasks,
+    pub(crate) is_ci_job: bool,
     /// The members that a peer has last reported as connected to it, but that this node misses, each with that peer.
     pub(crate) sightings: Arc<Mutex<BTreeMap<NodeId, NodeId>>>,
 }
 
 impl ClusterContext {
+    /// Runs `work` on the blocking pool. Work that writes to the log belongs in `HasLogWriter::blocking` instead.
+    pub(crate) async fn blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Self) -> T + Send + 'static,
+    ) -> T {
+        let context = self.clone();
+        blocking(move || work(&context)).await
+    }
+
+    /// Returns how long a lookup may wait for members.
+    pub(crate) fn lookup_deadline(&self) -> Duration {
+        self.local.config.cluster.deadline
+    }
+
     /// Returns the connected members, in order.
     pub(crate) fn connected(&self) -> Vec<NodeId> {
         let status = self.network.status();
@@ -112,6 +143,29 @@ impl ClusterContext {
             .collect()
     }
 
+    /// Returns the members' part in keeping copies of a cache's paths, as this node sees it now.
+    pub(crate) fn cache_members(&self, cache: CacheId) -> CacheMembers {
+        let peers = &self.network.status().peers;
+        let bucket = self.bucket.as_ref();
+        let config = &self.local.config.cluster;
+        let local_state = LocalNodeState {
+            me: self.me,
+            connected: self.connected(),
+            tiers: peers.iter().map(|peer| (peer.node, peer.tier)).collect(),
+            replicas: config.replicas,
+            policy: config.copies,
+            // A bucket that may have lost data does not count as a copy.
+            has_bucket: bucket.is_some_and(|bucket| !bucket.losses.is_suspected()),
+            now: now(),
+        };
+        CacheMembers::new(&self.view.directory(), cache, local_state)
+    }
+
+    /// Returns whether a member is excluded from receiving the caches' signing keys.
+    pub(crate) fn is_keyless(&self, node: NodeId) -> bool {
+        self.members.is_keyless(&self.view.directory(), node)
+    }
+
     pub(crate) fn connected_keepers(&self) -> Vec<NodeId> {
         let mut keepers = self.view.keepers();
         keepers.retain(|node| self.is_connected(node));
@@ -133,18 +187,18 @@ impl ClusterContext {
     /// Returns whether paths were made durable, but neither this node nor a connected keeper has a bucket.
     pub(crate) fn is_bucket_out_of_reach(&self) -> bool {
         let keepers = self.view.other_keepers_with_bucket();
-        self.local.bucket.get().is_none()
+        self.bucket.is_none()
             && !keepers.iter().any(|keeper| self.is_connected(keeper))
             && self.view.directory().has_durable_records()
     }
 
     /// Returns whether the cluster has no bucket and no other member. The node then evicts as if it were in no cluster.
     pub(crate) fn is_standalone(&self) -> bool {
-        self.local.bucket.get().is_none() && self.view.is_only_member()
+        self.bucket.is_none() && self.view.is_only_member()
     }
 
     pub(crate) fn is_keeper(&self) -> bool {
-        self.local.bucket.get().is_some() && self.view.acts_as_keeper(self.me)
+        self.bucket.is_some() && self.view.acts_as_keeper(self.me)
     }
 
     /// Returns those of `nodes` that may learn of a path in a message about its cache, in their order. Blocks.

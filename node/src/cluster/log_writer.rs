@@ -13,6 +13,8 @@ use tokio::sync::{RwLock, mpsc, oneshot};
 use tokio::time::timeout;
 
 use crate::caches::SharedCache;
+use crate::cluster::directory::view::DirectoryView;
+use crate::cluster::membership::members::MembershipState;
 use crate::cluster::membership::reader_keys::PrivateCacheKeys;
 use crate::sys::log::chain;
 use crate::sys::task::blocking;
@@ -23,7 +25,9 @@ use crate::sys::task::blocking;
 /// `append_for` seals the records of a private cache, so that only its readers can open them. The methods that are not
 /// async may block, so async code calls them through [`HasLogWriter::blocking`].
 pub(crate) struct LogWriter {
-    pub(crate) keys: PrivateCacheKeys,
+    view: DirectoryView,
+    members: Arc<MembershipState>,
+    keys: Arc<PrivateCacheKeys>,
     records: mpsc::Sender<RecordBatch>,
     segments: mpsc::Sender<BucketSegments>,
     /// Each [`HasLogWriter::blocking`] call read-locks this, so that `drain` can wait for the work of cancelled tasks.
@@ -32,11 +36,15 @@ pub(crate) struct LogWriter {
 
 impl LogWriter {
     pub(crate) fn new(
-        keys: PrivateCacheKeys,
+        view: DirectoryView,
+        members: Arc<MembershipState>,
+        keys: Arc<PrivateCacheKeys>,
         records: mpsc::Sender<RecordBatch>,
         segments: mpsc::Sender<BucketSegments>,
     ) -> Self {
         Self {
+            view,
+            members,
             keys,
             records,
             segments,
@@ -115,14 +123,14 @@ impl LogWriter {
     /// Returns whether this node has write access to the cache, without which peers reject its records. Returns true if
     /// the cache is unknown.
     pub(crate) fn may_write(&self, cache: CacheId) -> bool {
-        let config = self.keys.view.cache(cache);
-        config.is_none_or(|config| self.keys.members.may_write(&config.genesis.name))
+        let config = self.view.cache(cache);
+        config.is_none_or(|config| self.members.may_write(&config.genesis.name))
     }
 
     /// Returns whether `append` might wait forever: the replica's backlog is full, and the channel to it half full.
     pub(crate) fn is_stuck(&self) -> bool {
         self.records.capacity() < self.records.max_capacity() / 2
-            && self.keys.view.replica().backlog().queued_bytes >= UNWRITTEN_MAX
+            && self.view.replica().backlog().queued_bytes >= UNWRITTEN_MAX
     }
 
     /// Returns whether the replica's task has ended, so that no more records are written.
@@ -209,7 +217,7 @@ pub(crate) enum CommitError {
     TimedOut,
 }
 
-/// A component that writes to the log. Its methods block, and this trait lets async code call them.
+/// Lets async code call the blocking methods of the components that write to the log.
 pub(crate) trait HasLogWriter: Send + Sync + Sized + 'static {
     fn writer(&self) -> &LogWriter;
 

@@ -28,7 +28,8 @@ use parking_lot::Mutex;
 
 use crate::caches::Cache;
 use crate::caches::announced_nar::AnnouncedNar;
-use crate::cluster::directory::view::{DirectoryView, key_of};
+use crate::cluster::context::ClusterContext;
+use crate::cluster::directory::view::key_of;
 use crate::local_node::LocalNode;
 use crate::sys::expiring_map::{ExpiringMap, expiring_map};
 
@@ -52,20 +53,15 @@ pub(crate) enum PeerChunkAccess {
 /// Decides which NARs may be read through which cache, by the rules above. Downloads and the bucket writer consult it
 /// before they reuse chunks, and the chunk server before it serves them.
 pub(crate) struct NarProvenance {
-    local: Arc<LocalNode>,
-    view: DirectoryView,
+    context: ClusterContext,
     /// NARs recently supplied for a cache. Their paths may not be stored yet.
     supplied: Mutex<ExpiringMap<ChunkedNarId, ()>>,
 }
 
 impl NarProvenance {
-    pub(crate) fn new(local: Arc<LocalNode>, view: DirectoryView) -> Self {
+    pub(crate) fn new(context: ClusterContext) -> Self {
         let supplied = Mutex::new(expiring_map(SUPPLIED_TTL, SUPPLIED_MAX));
-        Self {
-            local,
-            view,
-            supplied,
-        }
+        Self { context, supplied }
     }
 
     /// Records that a NAR was fetched for a cache, or written to the bucket for it by a keeper.
@@ -77,13 +73,14 @@ impl NarProvenance {
     /// Lets the caches read the NARs of the records that a keeper's journal names as `written`. The keeper declares
     /// them durable only afterwards, so it may have been lost in between. This call blocks.
     pub(crate) fn trust_written(&self, mut written: Vec<RecordId>) {
-        written.retain(|dot| !self.view.directory().was_declared_durable(*dot));
+        let view = &self.context.view;
+        written.retain(|dot| !view.directory().was_declared_durable(*dot));
         if written.is_empty() {
             return;
         }
-        let live_records = self.view.live_records();
+        let live_records = view.live_records();
         written.retain(|dot| live_records.contains_key(dot));
-        for path in written.into_iter().filter_map(|dot| self.view.path_at(dot)) {
+        for path in written.into_iter().filter_map(|dot| view.path_at(dot)) {
             self.mark_supplied(AnnouncedNar::of(&path).object());
         }
     }
@@ -99,7 +96,7 @@ impl NarProvenance {
 
         self.was_supplied(&object)
             || self.is_reuse_harmless(cache, &object)
-            || (self.belongs_to(&object) && has_manifest(&self.local, &object))
+            || (self.belongs_to(&object) && has_manifest(&self.context.local, &object))
     }
 
     /// Like `may_reuse`, but for a complete local NAR. Only its own chunks are read, so any manifest will do. Blocks.
@@ -115,30 +112,33 @@ impl NarProvenance {
     /// All caches share one frame for each chunk, so any other writer could change the bytes that another cache serves.
     /// The result is false if this node has an unshared cache, since no member may sign for that. This call blocks.
     pub(crate) fn has_trusted_frames(&self, record: &PathRecord) -> bool {
-        let caches = self.local.caches.snapshot();
+        let caches = self.context.local.caches.snapshot();
         if caches
             .values()
             .any(|cache| cache.settings.shared_as.is_none())
         {
             return false;
         }
-        self.is_announced_by(record, |node| self.view.may_sign_any(node))
+        self.is_announced_by(record, |node| self.context.view.may_sign_any(node))
     }
 
     /// Returns whether a member that may still sign for the cache has named this manifest in its signed log. A record
     /// in a peer's reply to a lookup is not enough, since Nix's signature omits the manifest. This call blocks.
     pub(crate) fn is_vouched_for(&self, record: &PathRecord) -> bool {
-        self.is_announced_by(record, |node| self.view.may_sign(node, record.cache))
+        self.is_announced_by(record, |node| {
+            self.context.view.may_sign(node, record.cache)
+        })
     }
 
     /// Returns whether a member that passes `is_trusted` received the push, and announced it with this same manifest.
     fn is_announced_by(&self, record: &PathRecord, is_trusted: impl Fn(NodeId) -> bool) -> bool {
         let nar = NarTag::of(&record.info.nar_hash);
         let (cache, hash) = key_of(record);
-        let dots = self.view.directory().dots_of_version(cache, hash, nar);
+        let view = &self.context.view;
+        let dots = view.directory().dots_of_version(cache, hash, nar);
         dots.into_iter().any(|dot| {
             is_trusted(dot.node)
-                && self.view.path_at(dot).is_some_and(|signed| {
+                && view.path_at(dot).is_some_and(|signed| {
                     signed.manifest == record.manifest && is_first_hand(&signed, dot.node)
                 })
         })
@@ -146,14 +146,14 @@ impl NarProvenance {
 
     /// Returns whether no data that this node can reach is private.
     pub(crate) fn is_all_public(&self) -> bool {
-        let caches = self.local.caches.snapshot();
+        let caches = self.context.local.caches.snapshot();
         caches.values().all(|cache| cache.settings.public) && self.knows_all_caches()
     }
 
     /// Returns whether this node knows every cache whose data it can reach. The bucket also has the chunks of
     /// *unopened* caches: private ones whose records this node cannot decrypt.
     fn knows_all_caches(&self) -> bool {
-        self.local.bucket.get().is_none() || self.view.count_unopened_caches() == 0
+        self.context.bucket.is_none() || self.context.view.count_unopened_caches() == 0
     }
 
     /// Returns whether any chunk may be reused for the object, by the second rule above: no data is private, or one of
@@ -162,21 +162,21 @@ impl NarProvenance {
         if self.is_all_public() {
             return true;
         }
-        let snapshot = self.local.caches.snapshot();
+        let snapshot = self.context.local.caches.snapshot();
         let private: Vec<&Arc<Cache>> = snapshot
             .values()
             .filter(|local| !local.settings.public)
             .collect();
         let knows_all = self.knows_all_caches();
+        let view = &self.context.view;
         let may_read_all = |node: NodeId| {
             let may_read_known = private.iter().all(|local| self.may_read(node, local));
-            node == self.view.me
-                || (may_read_known && (knows_all || self.view.may_read_every_cache(node)))
+            node == view.me || (may_read_known && (knows_all || view.may_read_every_cache(node)))
         };
-        let mut dots = self.view.dots_of_object(cache, object).into_iter();
+        let mut dots = view.dots_of_object(cache, object).into_iter();
         // A revoked keeper's word still counts here, or the paths that only the bucket has could not be read. A thief
         // gains nothing from that, since a keeper has the key of the whole bucket.
-        dots.any(|dot| may_read_all(dot.node) || self.view.directory().was_declared_durable(dot))
+        dots.any(|dot| may_read_all(dot.node) || view.directory().was_declared_durable(dot))
     }
 
     /// Returns whether a local NAR belongs to its cache: a local path of the cache has it, or its announcer can read it
@@ -184,32 +184,35 @@ impl NarProvenance {
     fn belongs_to(&self, object: &ChunkedNarId) -> bool {
         let cache = object.cache;
         let nar = &object.nar;
-        let has_nar =
-            |local: &Cache| matches!(self.local.store.exposes_nar(&local.name, nar), Ok(true));
-        let local = self.local.caches.find_shared(&cache);
+        let has_nar = |local: &Cache| {
+            matches!(
+                self.context.local.store.exposes_nar(&local.name, nar),
+                Ok(true)
+            )
+        };
+        let local = self.context.local.caches.find_shared(&cache);
         if self.was_supplied(object) || local.is_some_and(|local| has_nar(&local)) {
             return true;
         }
-        let snapshot = self.local.caches.snapshot();
+        let snapshot = self.context.local.caches.snapshot();
         let others: Vec<&Arc<Cache>> = snapshot.values().filter(|local| has_nar(local)).collect();
         if others.is_empty() {
             return false;
         }
-        let mut dots = self.view.dots_of_object(cache, object).into_iter();
+        let mut dots = self.context.view.dots_of_object(cache, object).into_iter();
         dots.any(|dot| others.iter().any(|local| self.may_read(dot.node, local)))
     }
 
     fn may_read(&self, node: NodeId, local: &Cache) -> bool {
         let shared = local.settings.shared_as;
-        local.settings.public || shared.is_some_and(|id| self.view.may_read(node, id))
+        local.settings.public || shared.is_some_and(|id| self.context.view.may_read(node, id))
     }
 }
 
 impl PeerAccessControl for NarProvenance {
     fn access(&self, peer: NodeId, object: &ChunkedNarId) -> PeerChunkAccess {
-        if self.local.caches.find_shared(&object.cache).is_none()
-            || !self.view.may_read(peer, object.cache)
-        {
+        let ClusterContext { local, view, .. } = &self.context;
+        if local.caches.find_shared(&object.cache).is_none() || !view.may_read(peer, object.cache) {
             PeerChunkAccess::Denied
         } else if self.belongs_to(object) {
             PeerChunkAccess::Full

@@ -12,16 +12,17 @@ use std::time::Duration;
 
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::link::Reachability;
+use attic_p2p::provider::ProviderEvent;
 use attic_store::{NarHash, StorePath, StorePathHash};
 use futures::future::{Either, select};
+use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use crate::api::diagnosis::MissReason;
 use crate::caches::Cache;
 use crate::caches::samples::SamplePaths;
-use crate::cluster::directory::view::DirectoryView;
 use crate::cluster::exchange::bucket::BUCKET;
-use crate::cluster::network::names::NodeNames;
+use crate::cluster::member::Member;
 use crate::cluster::slot::ClusterSlot;
 use crate::fetch::download::Downloads;
 use crate::fetch::download::error::DownloadError;
@@ -31,9 +32,13 @@ use crate::fetch::download::spec::{DownloadKey, DownloadPurpose, NarEncoding};
 use crate::fetch::resolve::delivery::PrefetchHandle;
 use crate::fetch::resolve::hold::{HeldRequests, NAR_HOLD_MAX, until_out_of_reach};
 use crate::fetch::source::bucket::BucketSource;
+use crate::fetch::source::chunks::ChunkFetcher;
+use crate::fetch::source::chunks::holders::ClusterHolders;
+use crate::fetch::source::cluster_path::ClusterPathFetcher;
 use crate::fetch::source::nix_stores::NixStoreSource;
 use crate::fetch::source::own_store::OwnStoreSource;
 use crate::fetch::source::peers::PeerSource;
+use crate::fetch::source::queue_positions::QueuePositions;
 use crate::fetch::source::race::RaceSourceFinder;
 use crate::fetch::source::race::sides::RaceSides;
 use crate::fetch::source::upstream::UpstreamSource;
@@ -60,16 +65,40 @@ pub(crate) struct PathResolver {
 }
 
 pub(crate) struct ClusterSources {
-    pub(crate) view: DirectoryView,
-    pub(crate) peers: Arc<PeerSource>,
-    pub(crate) bucket: Arc<BucketSource>,
+    member: Arc<Member>,
+    pub(crate) paths: Arc<ClusterPathFetcher>,
+    peers: Arc<PeerSource>,
+    bucket: Arc<BucketSource>,
     pub(crate) nix_stores: Arc<NixStoreSource>,
-    pub(crate) races: RaceSourceFinder,
+    races: RaceSourceFinder,
     pub(crate) held: HeldRequests,
-    pub(crate) names: Arc<NodeNames>,
 }
 
 impl ClusterSources {
+    /// Also returns a channel that reports the progress of downloads to the chunk server.
+    pub(crate) fn start(
+        member: &Arc<Member>,
+        resolver: &PathResolver,
+    ) -> (Arc<Self>, mpsc::Receiver<ProviderEvent>) {
+        let context = &member.context;
+        let queues = QueuePositions::new(context.clone());
+        let holders = Arc::new(ClusterHolders::new(member, Arc::clone(&queues)));
+        let (chunks, progress) =
+            ChunkFetcher::new(context.exchange.clone(), context.bucket.clone(), holders);
+        let downloads = Arc::clone(&resolver.downloads);
+        let paths = Arc::new(ClusterPathFetcher::new(member, downloads, chunks));
+        let sources = Self {
+            member: Arc::clone(member),
+            peers: Arc::new(PeerSource::new(member, &paths)),
+            bucket: Arc::new(BucketSource::new(member, &paths)),
+            nix_stores: NixStoreSource::start(context.clone(), member.finder.sync.clone()),
+            races: RaceSourceFinder::new(member, queues, Arc::clone(&resolver.upstreams)),
+            held: HeldRequests::default(),
+            paths,
+        };
+        (Arc::new(sources), progress)
+    }
+
     /// Returns the sources that a request for a path or a NAR may be waiting for, and the path if it is announced.
     async fn find_awaited(
         &self,
@@ -77,7 +106,7 @@ impl ClusterSources {
         path: Option<StorePathHash>,
         nar: Option<NarHash>,
     ) -> (Vec<NodeId>, Option<StorePath>) {
-        let finder = &self.peers.finder;
+        let finder = &self.member.finder;
         let record = match (nar, path) {
             (Some(nar), _) => finder.find_nar(cache, nar, path).await,
             (None, Some(hash)) => finder.find_announced(cache, hash).await,
@@ -88,7 +117,7 @@ impl ClusterSources {
             nodes.extend(finder.candidates(&record.info.nar_hash));
             nodes.extend(self.bucket.senders(record).await);
         }
-        let context = &finder.context;
+        let context = &self.member.context;
         nodes.retain(|node| *node != context.me);
         nodes
             .retain(|node| *node == BUCKET || context.reachability(*node) != Reachability::GivenUp);
@@ -99,7 +128,7 @@ impl ClusterSources {
 
     /// Returns whether a member's Nix store would deliver a NAR sooner than the members that have it in their caches.
     fn is_store_faster(&self, cache: CacheId, path: &StorePathHash, nar: &NarHash) -> bool {
-        let holders = self.peers.finder.holders(nar);
+        let holders = self.member.finder.holders(nar);
         self.nix_stores.outruns(cache, path, &holders)
     }
 }
@@ -151,7 +180,9 @@ impl PathResolver {
         if location == ClientLocation::Remote {
             let own_store = OwnStoreSource {
                 local: Arc::clone(&self.local),
-                view: cluster.as_ref().map(|cluster| cluster.view.clone()),
+                view: cluster
+                    .as_ref()
+                    .map(|cluster| cluster.member.context.view.clone()),
             };
             sources.push(ranked(Arc::new(own_store), NO_DELAY, false));
         }
@@ -202,15 +233,7 @@ impl PathResolver {
 
     fn has_lost_network(&self) -> bool {
         let cluster = self.cluster.get();
-        cluster.is_some_and(|cluster| {
-            cluster
-                .peers
-                .finder
-                .context
-                .network
-                .status()
-                .has_lost_network
-        })
+        cluster.is_some_and(|cluster| cluster.member.context.network.status().has_lost_network)
     }
 
     /// Returns the least miss that a lookup has if it begins now, since it may have to do without the cluster.

@@ -148,7 +148,7 @@ async fn from_source(
     let path = resolver.resolve_path(cache, *hash, location).await?;
     if let Some(cluster) = server.services.cluster.get() {
         // The read delays the path's expiry, although this node does not store it.
-        cluster.parts.retention.record_read(cache, *hash);
+        cluster.member.retention.record_read(cache, *hash);
     }
     let info = path.info.clone();
     let origin = path.origin;

@@ -66,7 +66,7 @@ pub(crate) async fn pin(
         && let Some((_, cluster)) = services.as_shared_once_started(&cache).await
     {
         // The node first catches up with the other members, or a machine that deploys at boot would get an old pin.
-        cluster.finder.sync.wait().await;
+        cluster.member.finder.sync.wait().await;
     }
     let owned = Arc::clone(&cache);
     let read = move |_: &Store| published_path(&services, &owned, &name);
@@ -181,7 +181,8 @@ async fn remote_blob(
     if key.kind == BlobKind::DebugInfo {
         let (id, cluster) = shared?;
         let key = key.store_key();
-        let link = blocking(move || debug_links::find_link(&cluster.view, id, &key)).await?;
+        let link =
+            blocking(move || debug_links::find_link(&cluster.context.view, id, &key)).await?;
         return Some((link, Origin::Peer));
     }
     if let Some((id, cluster)) = shared

@@ -12,7 +12,6 @@ use prometheus_client::metrics::counter::Counter;
 
 use crate::http::request::AppState;
 use crate::http::state::HttpServer;
-use crate::metrics::cluster::ClusterValues;
 use crate::service::prerequisites::unmet_prerequisites;
 use crate::service::state::probes::ProbeFreshness;
 use crate::service::status::health_reports::count_members_with_problems;
@@ -108,8 +107,8 @@ async fn metrics(server: AppState, headers: HeaderMap) -> impl IntoResponse {
     metrics.members_away.set(away.unwrap_or(0));
     let with_problems = count_members_with_problems(services).await;
     metrics.members_with_problems.set(with_problems);
-    let values = cluster.map_or(ClusterValues::default(), |cluster| cluster.metrics(members));
-    metrics.cluster.set(&values);
+    let values = cluster.map(|cluster| cluster.metrics(members, &services.resolver.downloads));
+    metrics.cluster.set(&values.unwrap_or_default());
     let upstreams = &services.resolver.upstreams;
     upstreams.update_metrics(&server.local.caches);
     let accepted = headers.get(ACCEPT).and_then(|value| value.to_str().ok());

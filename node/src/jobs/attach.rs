@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep_until};
 use crate::caches::Cache;
 use crate::caches::debug_link::DEBUG_LINKS;
 use crate::cluster::directory::view::DirectoryView;
-use crate::cluster::log_writer::{HasLogWriter, PendingCommit};
+use crate::cluster::log_writer::PendingCommit;
 use crate::cluster::paths::debug_links;
 use crate::cluster::replica::change_error::log_failure;
 use crate::jobs::context::JobContext;
@@ -77,8 +77,8 @@ pub(crate) async fn attach_uploads(jobs: &Arc<JobContext>) -> Result<(), StoreEr
 /// other members take the attachments over first. This call blocks.
 pub(crate) fn detach_evicted(jobs: &JobContext) -> Result<(), StoreError> {
     let store = &jobs.local.store;
-    if let Some(cluster) = jobs.cluster.get() {
-        let queue = &cluster.parts.promises.queue;
+    if let Some(member) = jobs.cluster.get() {
+        let queue = &member.promises.queue;
         queue.request_sweep(SweepDepth::Store);
     }
     let caches = jobs.local.caches.snapshot();
@@ -104,12 +104,12 @@ fn attach_in_cache(
     to_skip: &mut BTreeSet<(u32, String)>,
 ) -> Result<(), StoreError> {
     let local = &*jobs.local;
-    let cluster = jobs.cluster.get();
+    let member = jobs.cluster.get();
     let paths = PathMatcher {
         local,
         cache,
-        announced: match (cache.settings.shared_as, &cluster) {
-            (Some(id), Some(cluster)) => Some((id, &cluster.context.view)),
+        announced: match (cache.settings.shared_as, &member) {
+            (Some(id), Some(member)) => Some((id, &member.context.view)),
             _ => None,
         },
     };
@@ -122,11 +122,11 @@ fn attach_in_cache(
         cache.lifecycle.while_alive(attach).transpose()?;
     }
     to_skip.extend(logs.into_iter().map(|key| (cache.serial, key)));
-    if let Some(cluster) = jobs.cluster.get()
+    if let Some(member) = jobs.cluster.get()
         && let Some(id) = cache.settings.shared_as
     {
         for (hash, _) in matched {
-            cluster.parts.attachments.record_upload((id, hash));
+            member.attachments.record_upload((id, hash));
         }
     }
     Ok(())
@@ -141,17 +141,15 @@ fn announce_debug_links(
     let local = &jobs.local;
     let id = cache.settings.shared_as;
     let shared = id.and_then(|id| local.caches.find_shared(&id));
-    let (Some(shared), Some(cluster)) = (shared, jobs.cluster.get()) else {
+    let (Some(shared), Some(member)) = (shared, jobs.cluster.get()) else {
         return Ok(());
     };
-    let writer = cluster.parts.attachments.writer();
     let mut commit = PendingCommit::default();
     let mut announced = Vec::new();
     for key in local.store.unattached_keys(&cache.name, DEBUG_LINKS)? {
         let entry = (cache.serial, key);
         if !to_skip.contains(&entry)
-            && let Some(appended) =
-                debug_links::announce_link(&cluster.context, writer, &shared, &entry.1)?
+            && let Some(appended) = debug_links::announce_link(&member.context, &shared, &entry.1)?
         {
             commit.add(appended);
             announced.push(entry);

@@ -11,11 +11,14 @@
 
 use std::sync::Arc;
 
-use crate::cluster::tasks::ClusterTasks;
+use crate::cluster::member::Member;
+use crate::fetch::source::cluster_path::ClusterPathFetcher;
+use crate::jobs::bucket::check::BucketChecker;
 use crate::jobs::bucket::collect::{BucketCollector, PeriodicCollector};
 use crate::jobs::bucket::index::BucketIndexer;
 use crate::jobs::bucket::scrub::BucketScrubber;
-use crate::jobs::bucket::uploader::WriteBehindWorker;
+use crate::jobs::bucket::uploader::{BucketUploader, WriteBehindWorker};
+use crate::jobs::history::GcHistory;
 
 pub(crate) mod backlog;
 pub(crate) mod check;
@@ -28,16 +31,38 @@ mod missing_segments;
 mod nar_downloader;
 mod packing;
 mod reupload_list;
-mod rewrite;
 pub(crate) mod scrub;
 mod upload_size;
 pub(crate) mod uploader;
 pub(crate) mod wait;
 
-pub(crate) fn start(tasks: &ClusterTasks, collector: &Arc<BucketCollector>) {
-    let writer = &collector.writer;
-    tasks.start_worker(BucketIndexer::new(writer));
-    tasks.start_worker(WriteBehindWorker::new(writer));
-    tasks.start_worker(BucketScrubber::new(collector));
-    tasks.start_worker(PeriodicCollector::new(collector));
+/// The bucket's jobs that requests and events call. They exist on every member with a bucket.
+pub(crate) struct BucketJobs {
+    pub(crate) uploader: Arc<BucketUploader>,
+    pub(crate) collector: Arc<BucketCollector>,
+}
+
+impl BucketJobs {
+    /// Starts the workers too. Returns `None` without a bucket.
+    pub(crate) fn start(
+        member: &Arc<Member>,
+        paths: &Arc<ClusterPathFetcher>,
+        checker: &Arc<BucketChecker>,
+        history: &Arc<GcHistory>,
+    ) -> Option<Self> {
+        let context = &member.context;
+        let bucket = context.bucket.as_ref()?;
+        let uploader = Arc::new(BucketUploader::new(member, bucket, paths));
+        let collector = BucketCollector::new(context, bucket, &uploader, checker, history);
+        let collector = Arc::new(collector);
+        let tasks = &context.tasks;
+        tasks.start_worker(BucketIndexer::new(member, bucket, &uploader));
+        tasks.start_worker(WriteBehindWorker::new(&uploader));
+        tasks.start_worker(BucketScrubber::new(context, bucket, &collector));
+        tasks.start_worker(PeriodicCollector::new(&collector));
+        Some(Self {
+            uploader,
+            collector,
+        })
+    }
 }

@@ -11,14 +11,13 @@
 
 use std::sync::Arc;
 
-use crate::cluster::paths::planner::PathPlanner;
-use crate::cluster::tasks::ClusterTasks;
+use crate::cluster::context::ClusterContext;
+use crate::cluster::member::Member;
 use crate::jobs::copies::attachments::AttachmentCopier;
 use crate::jobs::copies::handover::HandoverJob;
 use crate::jobs::copies::monitor::ReplicationMonitor;
 use crate::jobs::copies::pulled::PulledPathEvictor;
 use crate::jobs::copies::queue_worker::PathQueueWorker;
-use crate::jobs::copies::repair::CopyRepairer;
 use crate::jobs::copies::responder::PromiseResponder;
 use crate::jobs::copies::scans::PathScanWorker;
 
@@ -39,18 +38,18 @@ pub(crate) mod shortfalls;
 mod sweep;
 
 pub(crate) fn start_workers(
-    tasks: &ClusterTasks,
+    member: &Arc<Member>,
     responder: &Arc<PromiseResponder>,
     copier: &Arc<AttachmentCopier>,
-    planner: &Arc<PathPlanner>,
 ) {
-    tasks.start_worker(PathQueueWorker::new(planner, responder, copier));
-    let monitor = ReplicationMonitor::new(CopyRepairer::new(planner, responder), tasks);
-    tasks.start_worker(PathScanWorker::new(planner, monitor));
-    if responder.context.local.store.usage().size_cap.is_some() {
-        tasks.start_worker(HandoverJob::new(planner, responder));
+    let ClusterContext { local, tasks, .. } = &member.context;
+    tasks.start_worker(PathQueueWorker::new(member, responder, copier));
+    let monitor = ReplicationMonitor::new(member, responder);
+    tasks.start_worker(PathScanWorker::new(member, monitor));
+    if local.store.usage().size_cap.is_some() {
+        tasks.start_worker(HandoverJob::new(member, responder));
     }
-    if responder.promises.is_temporary {
-        tasks.start_worker(PulledPathEvictor::new(planner));
+    if member.context.is_ci_job {
+        tasks.start_worker(PulledPathEvictor::new(member));
     }
 }

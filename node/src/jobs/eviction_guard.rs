@@ -22,13 +22,12 @@ pub(crate) fn install_eviction_guard(jobs: &Arc<JobContext>) {
             let Some(jobs) = jobs_for_clearance.upgrade() else {
                 return EvictDecision::Refused;
             };
-            let cluster = jobs.cluster.get();
-            let announcer = cluster.as_ref().map(|cluster| &*cluster.parts.announcer);
-            let clearance = eviction_clearance(&jobs.local, announcer, cache, hash);
+            let member = jobs.cluster.get();
+            let clearance = eviction_clearance(&jobs.local, member.as_deref(), cache, hash);
             if clearance == EvictDecision::Granted
-                && let Some(cluster) = cluster
+                && let Some(member) = member
             {
-                cluster.parts.retention.save_use(cache, hash);
+                member.retention.save_use(cache, hash);
             }
             clearance
         },
@@ -42,7 +41,7 @@ pub(crate) fn install_eviction_guard(jobs: &Arc<JobContext>) {
 
 /// Looks for paths in the cluster's S3 bucket. Those found turn from [`EvictDecision::Unconfirmed`] to granted. Blocks.
 fn confirm_in_bucket(jobs: &JobContext, paths: Vec<(CacheName, StorePathHash)>) {
-    let Some(cluster) = jobs.cluster.get() else {
+    let Some(member) = jobs.cluster.get() else {
         return;
     };
     let mut by_cache: BTreeMap<CacheId, Vec<StorePathHash>> = BTreeMap::new();
@@ -54,7 +53,7 @@ fn confirm_in_bucket(jobs: &JobContext, paths: Vec<(CacheName, StorePathHash)>) 
         }
     }
     for (id, hashes) in by_cache {
-        let copies = &cluster.parts.promises.bucket_copies;
+        let copies = &member.promises.bucket_copies;
         copies.confirm_blocking(id, hashes);
     }
 }

@@ -4,11 +4,7 @@
 use std::sync::Arc;
 
 use crate::cluster::caches::applier::step_runner::StepRetrier;
-use crate::cluster::context::ClusterContext;
-use crate::cluster::network::addresses::AddressBook;
-use crate::cluster::network::names::NodeNames;
-use crate::cluster::start::LogWritingComponents;
-use crate::cluster::tasks::ClusterTasks;
+use crate::cluster::member::Member;
 use crate::jobs::member::announce::{OutboxAnnouncer, UnstoredPathUseAnnouncer};
 use crate::jobs::member::cluster_key::ClusterKeyWorker;
 use crate::jobs::member::contact::ContactAnnouncer;
@@ -23,23 +19,17 @@ mod pauses;
 mod persist;
 mod renewal;
 
-/// Starts the workers, which end with `tasks`. `StepRetrier` repeats failed attempts to apply other members' changes.
-pub(crate) fn start(
-    tasks: &ClusterTasks,
-    context: &ClusterContext,
-    parts: &LogWritingComponents,
-    addresses: &Arc<AddressBook>,
-    names: &Arc<NodeNames>,
-) {
-    let records = &parts.member_records;
-    tasks.start_worker(StepRetrier(Arc::clone(&parts.applier)));
-    tasks.start_worker(MembershipUpkeepWorker::new(parts, addresses));
-    tasks.start_worker(PeerNameSaver::new(records, context, names));
-    tasks.start_worker(OutboxAnnouncer::new(parts));
-    tasks.start_worker(UnstoredPathUseAnnouncer(Arc::clone(&parts.retention)));
-    tasks.start_worker(ContactAnnouncer::new(&parts.writer, context));
-    tasks.start_worker(PauseAnnouncer::new(records, context));
-    tasks.start_worker(RelayAvoidanceUpdater::new(context));
-    tasks.start_worker(CertificateRenewer::new(records, context));
-    tasks.start_worker(ClusterKeyWorker::new(records, context));
+/// Starts the workers. `StepRetrier` repeats failed attempts to apply other members' changes.
+pub(crate) fn start(member: &Arc<Member>) {
+    let tasks = &member.context.tasks;
+    tasks.start_worker(StepRetrier(Arc::clone(&member.applier)));
+    tasks.start_worker(MembershipUpkeepWorker::new(member));
+    tasks.start_worker(PeerNameSaver::new(member));
+    tasks.start_worker(OutboxAnnouncer::new(member));
+    tasks.start_worker(UnstoredPathUseAnnouncer(Arc::clone(member)));
+    tasks.start_worker(ContactAnnouncer::new(&member.context));
+    tasks.start_worker(PauseAnnouncer::new(member));
+    tasks.start_worker(RelayAvoidanceUpdater::new(&member.context));
+    tasks.start_worker(CertificateRenewer::new(member));
+    tasks.start_worker(ClusterKeyWorker::new(member));
 }

@@ -13,38 +13,27 @@ use parking_lot::Mutex;
 
 use crate::bucket::SharedBucket;
 use crate::caches::announced_nar::AnnouncedNar;
-use crate::cluster::exchange::ChunkExchange;
 use crate::cluster::exchange::bucket::BucketChunkSource;
+use crate::cluster::member::Member;
 use crate::cluster::network::query::BucketServeRequest;
-use crate::cluster::provenance::NarProvenance;
-use crate::cluster::requests::finder::PathFinder;
 use crate::sys::expiring_map::{ExpiringMap, expiring_map};
 use crate::sys::task::blocking;
 
 /// Remembers the NARs in the bucket that members have requested, so that the chunk server may read them.
 pub(crate) struct BucketNarOffers {
+    member: Arc<Member>,
     bucket: Arc<SharedBucket>,
     chunks: Arc<BucketChunkSource>,
-    finder: Arc<PathFinder>,
-    provenance: Arc<NarProvenance>,
     offered: Mutex<ExpiringMap<ChunkedNarId, ()>>,
 }
 
 impl BucketNarOffers {
-    pub(crate) fn new(
-        bucket: Arc<SharedBucket>,
-        exchange: &ChunkExchange,
-        finder: Arc<PathFinder>,
-        provenance: Arc<NarProvenance>,
-    ) -> Arc<Self> {
+    pub(crate) fn new(member: &Arc<Member>, bucket: &Arc<SharedBucket>) -> Arc<Self> {
+        let chunks = BucketChunkSource::new(Arc::clone(bucket), member.context.exchange.memory());
         Arc::new(Self {
-            chunks: Arc::new(BucketChunkSource::new(
-                Arc::clone(&bucket),
-                exchange.memory(),
-            )),
-            bucket,
-            finder,
-            provenance,
+            member: Arc::clone(member),
+            bucket: Arc::clone(bucket),
+            chunks: Arc::new(chunks),
             offered: Mutex::new(expiring_map(OFFERED_FOR, OFFERED_MAX)),
         })
     }
@@ -55,7 +44,7 @@ impl BucketNarOffers {
         let Some(nar) = blocking(move || provider.find_readable_nar(from, request)).await else {
             return false;
         };
-        let deadline = self.finder.deadline;
+        let deadline = self.member.context.lookup_deadline();
         if !self.bucket.can_deliver(nar.manifest, deadline).await {
             return false;
         }
@@ -81,7 +70,7 @@ impl BucketNarOffers {
     /// all caches. This blocks the thread.
     fn find_readable_nar(&self, peer: NodeId, request: BucketServeRequest) -> Option<AnnouncedNar> {
         let cache = request.cache;
-        let view = &self.finder.context.view;
+        let view = &self.member.context.view;
         // A node that was out of touch for long may not know that the path has been removed.
         if !view.may_read(peer, cache) || view.may_have_missed_removals() {
             return None;
@@ -94,9 +83,9 @@ impl BucketNarOffers {
         // Some member must have announced a path of this cache with this NAR and this manifest.
         let record = view.path_at(view.dots_of_object(cache, &object).pop()?)?;
         let nar = AnnouncedNar::of(&record);
-        let was_just_removed = self.finder.is_hidden(cache, record.info.path.hash());
+        let was_just_removed = self.member.finder.is_hidden(cache, record.info.path.hash());
         // A writer could announce the hashes of another cache's private NAR. `may_reuse` rules that out.
-        (!was_just_removed && self.provenance.may_reuse(&nar)).then_some(nar)
+        (!was_just_removed && self.member.provenance.may_reuse(&nar)).then_some(nar)
     }
 }
 

@@ -17,7 +17,6 @@ use tokio::time::timeout;
 use crate::api::diagnosis::PathOfferStatus;
 use crate::cluster::context::ClusterContext;
 use crate::cluster::directory::events::{ClusterEvent, EventSubscription};
-use crate::cluster::exchange::ChunkExchange;
 use crate::cluster::network::nix_store_query::{NixStoreQuery, NixStoreReply};
 use crate::cluster::requests::nix_store_access::is_barred_from_stores;
 use crate::local_node::LocalNode;
@@ -74,9 +73,7 @@ impl Worker for NixStoreWatcher {
 
 /// Replies to the members' queries for offers, narinfos and pieces. A slow reply becomes [`NixStoreReply::RetryLater`].
 pub(crate) struct NixStoreProvider {
-    local: Arc<LocalNode>,
     context: ClusterContext,
-    exchange: ChunkExchange,
     narinfos: Arc<NarinfoResponder>,
     level_tuners: Mutex<ExpiringMap<NodeId, ZstdLevelTuner>>,
     deltas: Arc<DeltaEncoder>,
@@ -113,7 +110,7 @@ impl Worker for OfferAnnouncer {
     }
 
     async fn step(&mut self) -> Result<Duration, Infallible> {
-        if !self.announced.is_empty() || self.provider.local.nix_store.is_shared() {
+        if !self.announced.is_empty() || self.provider.context.local.nix_store.is_shared() {
             let before = std::mem::take(&mut self.announced);
             let announcing = self.provider.announce_changes(before, &mut self.requests);
             self.announced = announcing.await;
@@ -147,17 +144,10 @@ struct PlainPiece {
 }
 
 impl NixStoreProvider {
-    pub(crate) fn new(
-        local: Arc<LocalNode>,
-        context: ClusterContext,
-        exchange: ChunkExchange,
-        deltas: Arc<DeltaEncoder>,
-    ) -> Self {
+    pub(crate) fn new(context: ClusterContext, deltas: Arc<DeltaEncoder>) -> Self {
         Self {
             narinfos: Arc::new(NarinfoResponder::new(context.clone())),
-            local,
             context,
-            exchange,
             // The zstd level of each of up to 256 members is remembered for an hour.
             level_tuners: Mutex::new(expiring_map(Duration::from_secs(3600), 256)),
             deltas,
@@ -256,12 +246,15 @@ impl NixStoreProvider {
     async fn send_piece(self: &Arc<Self>, member: NodeId, request: PieceRequest) -> NixStoreReply {
         let prepare = reply_or_postpone(self.piece_reply(request));
         let frame_len = |reply: &NixStoreReply| reply.frame().map_or(0, |frame| frame.len() as u64);
-        let admitted = self.exchange.uploads().admit(prepare, frame_len).await;
+        let ClusterContext {
+            local, exchange, ..
+        } = &self.context;
+        let admitted = exchange.uploads().admit(prepare, frame_len).await;
         let reply = admitted.unwrap_or(NixStoreReply::RetryLater);
         if let Some(frame) = reply.frame() {
-            self.exchange.traffic().add_sent(member, frame.len() as u64);
+            exchange.traffic().add_sent(member, frame.len() as u64);
             if let Ok(Some(plain_len)) = zstd::zstd_safe::get_frame_content_size(frame) {
-                self.local.metrics.nix_store.served_bytes.inc_by(plain_len);
+                local.metrics.nix_store.served_bytes.inc_by(plain_len);
             }
         }
         reply
@@ -312,7 +305,7 @@ impl NixStoreProvider {
         let Some(info) = info.filter(|info| info.nar_hash == nar) else {
             return Err(NixStoreReply::Unavailable);
         };
-        match self.local.nix_store.check(&info, check) {
+        match self.context.local.nix_store.check(&info, check) {
             CheckOutcome::Passed(checked) => Ok(checked),
             CheckOutcome::Busy => Err(NixStoreReply::RetryLater),
             CheckOutcome::Unusable => Err(NixStoreReply::Unavailable),
@@ -333,7 +326,8 @@ impl NixStoreProvider {
                 Err(BaseError::Unusable) => {}
             }
         }
-        let plain = self.local.nix_store.read_piece(&checked, request.number);
+        let local = &self.context.local;
+        let plain = local.nix_store.read_piece(&checked, request.number);
         Ok(PlainPiece {
             member,
             plain: plain.ok_or(NixStoreReply::Unavailable)?.into(),
@@ -344,7 +338,7 @@ impl NixStoreProvider {
 
     /// Compresses a piece at the level that suits the member's link, and returns the reply. This blocks the thread.
     fn compress_piece(&self, piece: PlainPiece, requested_at: Instant) -> NixStoreReply {
-        let initial_tuner = if self.exchange.is_slow(&piece.member) {
+        let initial_tuner = if self.context.exchange.is_slow(&piece.member) {
             ZstdLevelTuner::for_slow_link(requested_at)
         } else {
             ZstdLevelTuner::new(requested_at)
@@ -397,7 +391,7 @@ impl NixStoreProvider {
     /// Says why a path is offered or not. A path that is private, excluded, removed or quarantined is reported as
     /// absent, which is the default, so that the reply does not reveal it.
     fn explain(&self, member: NodeId, id: CacheId, hash: StorePathHash) -> PathOfferStatus {
-        let local = &self.local;
+        let local = &self.context.local;
         if !local.nix_store.is_shared() {
             return PathOfferStatus::NotShared;
         }
@@ -420,7 +414,7 @@ impl NixStoreProvider {
     }
 
     fn sets_for(&self, member: NodeId) -> Vec<(OfferScope, ApproximatePathSet)> {
-        let inventory = self.local.nix_store.inventory();
+        let inventory = self.context.local.nix_store.inventory();
         let visible = inventory.sets().filter(|(scope, _)| match scope {
             OfferScope::AllMembers => true,
             OfferScope::ReadersOf(cache) => self.context.view.may_read(member, *cache),

@@ -14,9 +14,9 @@ use attic_store::manifest::ManifestEntry;
 use attic_store::{Store, StoreError};
 use tokio::time::{Instant, timeout_at};
 
-use crate::cluster::directory::view::DirectoryView;
-use crate::cluster::exchange::ChunkExchange;
+use crate::cluster::context::ClusterContext;
 use crate::cluster::exchange::uploads::UploadLimitReached;
+use crate::cluster::member::Member;
 use crate::cluster::network::query::{NarPartReply, NarPullRequest, PulledChunk};
 use crate::cluster::requests::remote_signing::RemoteSigningState;
 use crate::fetch::download::Downloads;
@@ -24,23 +24,30 @@ use crate::fetch::download::block::decode_frame;
 use crate::fetch::download::handle::DownloadHandle;
 use crate::fetch::download::reader::DownloadReader;
 use crate::fetch::download::spec::{DownloadPurpose, NarEncoding};
+use crate::fetch::resolve::PathResolver;
 use crate::fetch::source::NarQuery;
 use crate::fetch::source::upstream::UpstreamSource;
-use crate::local_node::LocalNode;
 use crate::sys::log::chain;
 use crate::sys::task::blocking;
 
 /// Replies to each [`NarPullRequest`], which reads the next chunks of a NAR from an offset.
 pub(crate) struct UpstreamProvider {
-    pub(crate) local: Arc<LocalNode>,
-    pub(crate) view: DirectoryView,
-    pub(crate) exchange: ChunkExchange,
-    pub(crate) signings: Arc<RemoteSigningState>,
-    pub(crate) upstreams: Arc<UpstreamSource>,
-    pub(crate) downloads: Arc<Downloads>,
+    context: ClusterContext,
+    signings: Arc<RemoteSigningState>,
+    upstreams: Arc<UpstreamSource>,
+    downloads: Arc<Downloads>,
 }
 
 impl UpstreamProvider {
+    pub(crate) fn new(member: &Member, resolver: &PathResolver) -> Self {
+        Self {
+            context: member.context.clone(),
+            signings: Arc::clone(&member.signings),
+            upstreams: Arc::clone(&resolver.upstreams),
+            downloads: Arc::clone(&resolver.downloads),
+        }
+    }
+
     /// Returns the chunks that are stored or arrive within [`WAIT_MAX`]. Starts the download if necessary.
     pub(crate) async fn respond(&self, from: NodeId, pull: NarPullRequest) -> NarPartReply {
         let prepare = async {
@@ -48,7 +55,8 @@ impl UpstreamProvider {
                 .await
                 .unwrap_or(NarPartReply::Unavailable)
         };
-        let uploads = self.exchange.uploads();
+        let exchange = &self.context.exchange;
+        let uploads = exchange.uploads();
         let pulled = match uploads.admit(prepare, NarPartReply::bytes).await {
             Ok(pulled) => pulled,
             // A signer has no other source for the NAR. `AllSoFar`, unlike an empty `Chunks`, tells it to keep waiting.
@@ -57,26 +65,26 @@ impl UpstreamProvider {
             }
             Err(UploadLimitReached) => NarPartReply::Chunks(Vec::new()),
         };
-        self.exchange.traffic().add_sent(from, pulled.bytes());
+        exchange.traffic().add_sent(from, pulled.bytes());
         pulled
     }
 
     /// Checks the peer's access and reads the next chunks. Returns `None` if the NAR is refused or unavailable.
     async fn chunks(&self, from: NodeId, pull: NarPullRequest) -> Option<NarPartReply> {
         let deadline = Instant::now() + WAIT_MAX;
-        let store = self.local.store.clone();
-        let len_max = self.exchange.uploads().reply_len_max();
+        let store = self.context.local.store.clone();
+        let len_max = self.context.exchange.uploads().reply_len_max();
         let len_max = len_max.min(CHUNKS_LEN_MAX as u64);
         // `signings` knows the NARs that this node has asked the peer to sign. They need no further access check.
         if self.signings.is_granted(from, &pull.nar) {
             return ok_or_log(blocking(move || read_from_store(&store, pull, len_max)).await)?;
         }
         // A node whose operator has paused sharing refuses, since the peer can use the upstream itself.
-        if self.local.nix_store.switch.is_paused() {
+        if self.context.local.nix_store.switch.is_paused() {
             return None;
         }
-        let cache = self.local.caches.find_shared(&pull.cache)?;
-        if !self.view.may_read(from, pull.cache) {
+        let cache = self.context.local.caches.find_shared(&pull.cache)?;
+        if !self.context.view.may_read(from, pull.cache) {
             return None;
         }
         let query = NarQuery {
@@ -90,7 +98,7 @@ impl UpstreamProvider {
             return Some(NarPartReply::Chunks(Vec::new()));
         };
         let nar = found.ok()?.nar;
-        let publisher = self.local.publisher.clone();
+        let publisher = self.context.local.publisher.clone();
         let cache = Arc::clone(&query.cache);
         let stored = move || {
             // A stored NAR that only another, private cache has must not be revealed. It is downloaded instead.

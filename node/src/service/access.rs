@@ -12,6 +12,7 @@ use crate::auth::Caller;
 use crate::auth::token::{AuthToken, TokenError, TokenIssuer};
 use crate::auth::token_store::{revocation_covers, revocation_ids, subject_id};
 use crate::caches::Cache;
+use crate::cluster::context::ClusterContext;
 use crate::cluster::membership::members::now;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
@@ -42,7 +43,7 @@ impl Services {
         let cluster = self.cluster.get();
         let shared = cache.as_ref().and_then(|cache| cache.settings.shared_as);
         if let Some(cluster) = &cluster
-            && is_revoked(token, cluster, shared, &name)
+            && is_revoked(token, &cluster.context, shared, &name)
         {
             return Rights::default();
         }
@@ -50,7 +51,7 @@ impl Services {
         self.other_issuers(token)
             .fold(claimed, |rights, issuer| match (shared, &cluster) {
                 (Some(id), Some(cluster)) if !is_renamed => {
-                    rights.and(member_rights(issuer, cluster, id))
+                    rights.and(member_rights(issuer, &cluster.context, id))
                 }
                 _ => Rights::NONE,
             })
@@ -75,7 +76,7 @@ impl Services {
     /// Whether any node revoked the token. For error messages only, not for access decisions.
     pub(crate) fn may_be_revoked(&self, token: &AuthToken) -> bool {
         let cluster = self.cluster.get();
-        let elsewhere = |cluster: Arc<Cluster>| revokers(token, &cluster).next().is_some();
+        let elsewhere = |cluster: Arc<Cluster>| revokers(token, &cluster.context).next().is_some();
         self.tokens.has_revoked(token) || cluster.is_some_and(elsewhere)
     }
 
@@ -85,7 +86,7 @@ impl Services {
             return Some("it was revoked here");
         }
         let cluster = self.cluster.get()?;
-        let by_issuer = revokers(token, &cluster).any(|node| token.is_issued_by(node));
+        let by_issuer = revokers(token, &cluster.context).any(|node| token.is_issued_by(node));
         by_issuer.then_some("it was revoked by the node that issued it")
     }
 
@@ -94,7 +95,8 @@ impl Services {
     pub(crate) fn issue_time(&self, subject: &str, now: u64) -> u64 {
         let here = self.tokens.subject_revoked_at(subject);
         let cluster = self.cluster.get();
-        let elsewhere = cluster.map(|cluster| cluster.view.token_revokers(&subject_id(subject)));
+        let elsewhere =
+            cluster.map(|cluster| cluster.context.view.token_revokers(&subject_id(subject)));
         let elsewhere = elsewhere.into_iter().flatten().map(|(_, at)| at.0);
         let revoked = here.into_iter().chain(elsewhere).max();
         revoked.map_or(now, |at| now.max(at.saturating_add(1)))
@@ -106,7 +108,7 @@ impl Services {
             && !self.other_issuers(token).all(|issuer| {
                 self.cluster
                     .get()
-                    .is_some_and(|cluster| is_member(issuer, &cluster))
+                    .is_some_and(|cluster| is_member(issuer, &cluster.context))
             })
         {
             return Caller::Invalid(TokenError::UnknownKey);
@@ -132,21 +134,21 @@ impl Services {
 }
 
 /// Whether a node has a certificate that admits it, and has neither left nor been excluded, as by a revocation.
-fn is_member(node: NodeId, cluster: &Cluster) -> bool {
-    let certificate = cluster.view.member(node);
+fn is_member(node: NodeId, context: &ClusterContext) -> bool {
+    let certificate = context.view.member(node);
     let has_lapsed = certificate
-        .is_none_or(|certificate| cluster.members.view().has_lapsed(&certificate, now()));
-    !has_lapsed && !cluster.view.is_excluded(node) && cluster.view.left_at(node).is_none()
+        .is_none_or(|certificate| context.members.view().has_lapsed(&certificate, now()));
+    !has_lapsed && !context.view.is_excluded(node) && context.view.left_at(node).is_none()
 }
 
 /// The rights that a member has on a shared cache, and can delegate.
-pub(super) fn member_rights(node: NodeId, cluster: &Cluster, cache: CacheId) -> Rights {
-    if !is_member(node, cluster) {
+pub(super) fn member_rights(node: NodeId, context: &ClusterContext, cache: CacheId) -> Rights {
+    if !is_member(node, context) {
         return Rights::default();
     }
-    let writes = cluster.view.may_write(node, cache);
+    let writes = context.view.may_write(node, cache);
     Rights {
-        pull: cluster.view.may_read(node, cache),
+        pull: context.view.may_read(node, cache),
         push: writes,
         delete: writes,
         pin: writes,
@@ -158,21 +160,21 @@ pub(super) fn member_rights(node: NodeId, cluster: &Cluster, cache: CacheId) -> 
 /// (or its name, if unshared) and so could delete the token's uploads anyway.
 fn is_revoked(
     token: &AuthToken,
-    cluster: &Cluster,
+    context: &ClusterContext,
     shared: Option<CacheId>,
     name: &CacheName,
 ) -> bool {
     let may_write = |node: NodeId| match shared {
-        Some(cache) => cluster.view.may_write(node, cache),
-        None => cluster.view.may_write_cache_named(node, name),
+        Some(cache) => context.view.may_write(node, cache),
+        None => context.view.may_write_cache_named(node, name),
     };
-    revokers(token, cluster).any(|node| token.is_issued_by(node) || may_write(node))
+    revokers(token, context).any(|node| token.is_issued_by(node) || may_write(node))
 }
 
 /// Members, authorized or not, that revoked the token, or its subject after it was issued.
-fn revokers(token: &AuthToken, cluster: &Cluster) -> impl Iterator<Item = NodeId> {
+fn revokers(token: &AuthToken, context: &ClusterContext) -> impl Iterator<Item = NodeId> {
     revocation_ids(token).flat_map(move |id| {
-        let revocations = cluster.view.token_revokers(&id).into_iter();
+        let revocations = context.view.token_revokers(&id).into_iter();
         revocations
             .filter(move |(_, at)| revocation_covers(token, id, at.0))
             .map(|(node, _)| node)

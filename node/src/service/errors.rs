@@ -167,9 +167,10 @@ pub(crate) fn add_admin_hint(cluster: &Cluster, mut failure: Failure) -> Failure
     let describe = |node: &NodeId| {
         let is_connected = cluster.context.is_connected(node);
         let away = if is_connected { "" } else { " (away)" };
-        (*node != cluster.context.me).then(|| format!("{}{away}", cluster.name_of(*node)))
+        (*node != cluster.context.me).then(|| format!("{}{away}", cluster.member.name_of(*node)))
     };
-    let admins: Vec<_> = cluster.view.admins().iter().filter_map(describe).collect();
+    let view = &cluster.context.view;
+    let admins: Vec<_> = view.admins().iter().filter_map(describe).collect();
     let machines = if admins.is_empty() {
         "the node that made the cluster".to_owned()
     } else {

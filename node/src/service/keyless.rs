@@ -6,6 +6,7 @@ use attic_p2p::membership::scopes::Scopes;
 
 use crate::api::ErrorKind;
 use crate::api::failure::Failure;
+use crate::cluster::context::ClusterContext;
 use crate::service::cluster::Cluster;
 
 /// Refuses keyless `scopes` while a member is outdated, since it may ignore the flag. CI jobs grant no keys.
@@ -13,13 +14,13 @@ pub(crate) fn check_granters(cluster: &Cluster, scopes: &Scopes) -> Result<(), F
     if !scopes.is_keyless() {
         return Ok(());
     }
-    let outdated: Vec<String> = cluster
-        .view
+    let view = &cluster.context.view;
+    let outdated: Vec<String> = view
         .members()
         .iter()
         .map(|member| member.node)
-        .filter(|node| !cluster.view.is_temporary(*node) && cluster.context.needs_upgrade(*node))
-        .map(|node| cluster.name_of(node))
+        .filter(|node| !view.is_temporary(*node) && cluster.context.needs_upgrade(*node))
+        .map(|node| cluster.member.name_of(node))
         .collect();
     if outdated.is_empty() {
         return Ok(());
@@ -32,8 +33,8 @@ pub(crate) fn check_granters(cluster: &Cluster, scopes: &Scopes) -> Result<(), F
 }
 
 /// Refuses keyless scopes for the owner of a cache, which can make itself a new key at any time.
-pub(crate) fn check_owns_nothing(cluster: &Cluster, node: NodeId) -> Result<(), Failure> {
-    let Some((_, name)) = cluster.view.caches_created_by(node).pop() else {
+pub(crate) fn check_owns_nothing(context: &ClusterContext, node: NodeId) -> Result<(), Failure> {
+    let Some((_, name)) = context.view.caches_created_by(node).pop() else {
         return Ok(());
     };
     let message = format!(
@@ -43,8 +44,8 @@ pub(crate) fn check_owns_nothing(cluster: &Cluster, node: NodeId) -> Result<(), 
 }
 
 /// Refuses a new administrator that is keyless.
-pub(crate) fn check_new_admin(cluster: &Cluster, node: NodeId) -> Result<(), Failure> {
-    if cluster.is_keyless(node) {
+pub(crate) fn check_new_admin(context: &ClusterContext, node: NodeId) -> Result<(), Failure> {
+    if context.is_keyless(node) {
         let message =
             "an administrator has all keys: run `attic-node member set NODE --no-key=false` first";
         return Err(Failure::new(ErrorKind::Conflict, message));

@@ -10,6 +10,7 @@ use attic_p2p::record::Record;
 use attic_p2p::signed::Signed;
 use tokio::time::timeout;
 
+use crate::cluster::context::ClusterContext;
 use crate::cluster::membership::members::now;
 use crate::cluster::network::nix_store_query::NixStoreQuery;
 use crate::cluster::network::peer_exchange::{self, peers_for};
@@ -45,11 +46,11 @@ pub(crate) async fn respond(
         }
         // The sender asks which of these paths, each with a given NAR, are intact in the cluster's S3 bucket.
         PeerQuery::InBucket { cache, versions } => {
-            let copies = &cluster.parts.promises.bucket_copies;
+            let copies = &cluster.member.promises.bucket_copies;
             PeerReply::InBucket(copies.reply_to_member(from, cache, versions).await?)
         }
         PeerQuery::PushedBy(request) => {
-            reply_to_pushed_by(&cluster, services, from, request).await?
+            reply_to_pushed_by(&cluster.context, services, from, request).await?
         }
         PeerQuery::Store(query) => {
             // The query is about a shared Nix store. `Changed` reports that the sender's store offers other paths now.
@@ -70,79 +71,85 @@ pub(crate) async fn respond(
         PeerQuery::Sign(request) => {
             PeerReply::Sign(sign_for(&cluster, services, from, request).await)
         }
-        PeerQuery::Health => health_reports::reply_to_admin(services, &cluster, from).await?,
+        PeerQuery::Health => {
+            health_reports::reply_to_admin(services, &cluster.context, from).await?
+        }
         query => blocking(move || respond_blocking(&cluster, from, query)).await?,
     })
 }
 
 fn respond_blocking(cluster: &Arc<Cluster>, from: NodeId, query: PeerQuery) -> Option<PeerReply> {
+    let context = &cluster.context;
+    let ClusterContext { view, exchange, .. } = context;
     match query {
         PeerQuery::Paths { cache, hashes } => {
             // A node that was away for long may have paths that the cluster has removed, and must not bring them back.
-            let may_read =
-                cluster.view.may_read(from, cache) && !cluster.view.may_have_missed_removals();
+            let may_read = view.may_read(from, cache) && !view.may_have_missed_removals();
             let found = hashes.iter().map(|hash| {
                 if !may_read {
                     return None;
                 }
-                let local = cluster.context.local.caches.find_shared(&cache)?;
-                cluster.parts.announcer.path_record(&local, hash).ok()?
+                let local = context.local.caches.find_shared(&cache)?;
+                cluster.member.announcer.path_record(&local, hash).ok()?
             });
             Some(PeerReply::paths(found))
         }
         // This node has sent `Sign` for a path whose metadata did not fit the request, and the signer now fetches it.
-        PeerQuery::PathToSign(hash) => {
-            Some(PeerReply::Paths(vec![cluster.signings.long_path(&hash)]))
-        }
+        PeerQuery::PathToSign(hash) => Some(PeerReply::Paths(vec![
+            cluster.member.signings.long_path(&hash),
+        ])),
         PeerQuery::Renew { certificate } => {
             let shown = Signed::decode(&certificate).ok();
-            let next = shown.and_then(|shown| cluster.members.renew(from, &shown));
+            let next = shown.and_then(|shown| context.members.renew(from, &shown));
             Some(PeerReply::Renew(next.map(|next| next.encode().into())))
         }
         PeerQuery::Peers => {
-            let connected = cluster.context.network.peers();
+            let connected = context.network.peers();
             let peers = peers_for(from, &connected, peer_exchange::random_index());
             Some(PeerReply::Peers(peers))
         }
         PeerQuery::Blob { cache, key } => {
-            Some(PeerReply::Blob(cluster.context.blob_for(from, cache, &key)))
+            Some(PeerReply::Blob(context.blob_for(from, cache, &key)))
         }
         PeerQuery::KeepAttachments(request) => {
             log_failure(cluster.copier.reply_to_request(from, request)).map(PeerReply::Keep)
         }
-        PeerQuery::ClusterKey => Some(PeerReply::ClusterKey(cluster_key_for(cluster, from))),
-        PeerQuery::IsAdmin => Some(PeerReply::IsAdmin(cluster.members.is_admin())),
+        PeerQuery::ClusterKey => Some(PeerReply::ClusterKey(cluster_key_for(context, from))),
+        PeerQuery::IsAdmin => Some(PeerReply::IsAdmin(context.members.is_admin())),
         // The sender, already a member, requests the rights of a ticket.
         PeerQuery::Redeem(ticket) => Some(PeerReply::Redeem(redeem_ticket_for(
-            cluster, from, &ticket.0,
+            context, from, &ticket.0,
         ))),
         PeerQuery::Claims(report) => Some(PeerReply::Claims(
             cluster.builds.exchange.respond(from, report),
         )),
         PeerQuery::FindPrivate(hashes) => Some(PeerReply::FindPrivate(
-            cluster.context.private_paths_for(from, &hashes),
+            context.private_paths_for(from, &hashes),
         )),
         // The sender skips this node in lookups of unknown paths, until `Pushing` tells it that new paths arrive here.
         PeerQuery::WatchPushes => Some(PeerReply::WatchPushes(
-            cluster.finder.notices.add_watcher(from),
+            cluster.member.finder.notices.add_watcher(from),
         )),
         PeerQuery::Pushing => {
-            cluster.finder.notices.receive_notice(from);
+            cluster.member.finder.notices.receive_notice(from);
             Some(PeerReply::Pushing)
         }
         // Neighbours test whether a public cache is faster than this node. They share an uplink, so they queue here.
         PeerQuery::EnterCrowd => {
-            let position = cluster.exchange.test_queue().enter(from, Instant::now());
+            let position = exchange.test_queue().enter(from, Instant::now());
             Some(PeerReply::EnterCrowd(position))
         }
         PeerQuery::Clock => Some(PeerReply::Clock(unix_now())),
         PeerQuery::Countersign { cache, hashes } => {
-            Some(sign_for_peer(&cluster.context, from, cache, &hashes))
+            Some(sign_for_peer(context, from, cache, &hashes))
         }
         // Only a keeper takes reports of damaged packs in the bucket.
         PeerQuery::Damaged(packs) => {
-            let shared = &cluster.keeper()?.writer.bucket;
-            shared.receive_suspects(packs).then_some(PeerReply::Damaged)
+            let bucket = context.bucket.as_ref()?;
+            if !context.is_keeper() {
+                return None;
+            }
+            bucket.receive_suspects(packs).then_some(PeerReply::Damaged)
         }
         PeerQuery::Unused2 | PeerQuery::Unused7 | PeerQuery::Unused18 => None,
         // `respond` handles these, except `Sync`, which belongs to the replication of the members' logs.
@@ -161,12 +168,12 @@ fn respond_blocking(cluster: &Arc<Cluster>, from: NodeId, query: PeerQuery) -> O
 /// Gives an existing member the rights of a ticket, and returns whether it did. A counted ticket records its uses, and
 /// applies only at a member's first. A keyless member stays keyless. Blocks on the disk.
 fn redeem_ticket_for(
-    cluster: &Cluster,
+    context: &ClusterContext,
     member: NodeId,
     text: &str,
 ) -> Result<bool, AdmissionRefusal> {
-    let members = &cluster.members;
-    let known = cluster.members.view();
+    let members = &context.members;
+    let known = members.view();
     let key = members
         .admin_key()
         .map_err(|_| AdmissionRefusal::TicketUnknown)?;
@@ -192,23 +199,22 @@ fn redeem_ticket_for(
         TicketKind::Open(_) => (ticket.terms(), rights.is_none()),
     };
     if should_apply {
-        if cluster.is_keyless(member) {
+        if context.is_keyless(member) {
             let keyless = terms.scopes.keyless();
             terms.scopes = keyless.map_err(|_| AdmissionRefusal::Malformed)?;
         }
         let rights = members.sign_rights(&key, member, (terms.role, terms.scopes), |rights| rights);
         // There is no need to wait for the log: the member itself waits until the record reaches it.
-        let writer = &cluster.parts.writer;
-        writer.append(vec![Record::Rights(rights)]).detach();
+        context.log.append(vec![Record::Rights(rights)]).detach();
     }
     Ok(should_apply)
 }
 
 /// Returns the cluster key if `node` is an administrator that is still in the cluster.
-fn cluster_key_for(cluster: &Cluster, node: NodeId) -> Option<SecretText> {
-    let is_listed_admin = cluster.members.view().is_admin(&node);
-    let key = cluster.members.cluster_key()?;
-    if !is_listed_admin || cluster.view.is_excluded(node) {
+fn cluster_key_for(context: &ClusterContext, node: NodeId) -> Option<SecretText> {
+    let is_listed_admin = context.members.view().is_admin(&node);
+    let key = context.members.cluster_key()?;
+    if !is_listed_admin || context.view.is_excluded(node) {
         return None;
     }
     Some(SecretText(key.to_text()))

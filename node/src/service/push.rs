@@ -106,7 +106,7 @@ impl Push {
     /// Tries to free `len` bytes, by having other members take over paths that this node promised to keep.
     fn free_space(&self, len: u64) -> Result<(), StoreError> {
         match self.services.cluster.get() {
-            Some(cluster) if len > 0 => cluster.parts.promises.capacity.make_space(len),
+            Some(cluster) if len > 0 => cluster.member.promises.capacity.make_space(len),
             Some(_) | None => Ok(()),
         }
     }
@@ -206,7 +206,7 @@ impl Push {
         let nar_sizes = mem::take(&mut publication.nar_sizes);
         let results = publication.results().await;
         if let Some(cluster) = self.services.cluster.get() {
-            cluster.finder.notices.notify_watchers().await;
+            cluster.member.finder.notices.notify_watchers().await;
         }
         count_results(&self.services.local.metrics, &nar_sizes, &results);
         results
@@ -249,7 +249,7 @@ impl Services {
         let by = PathPushRecord {
             node: *node.as_bytes(),
             name: self.name_of(node).unwrap_or_default(),
-            is_job: cluster.is_some_and(|cluster| cluster.view.is_temporary(node)),
+            is_job: cluster.is_some_and(|cluster| cluster.context.view.is_temporary(node)),
             subject: subject.unwrap_or_default(),
             at: unix_now(),
             ..PathPushRecord::default()

@@ -7,12 +7,11 @@ use std::sync::Arc;
 use attic_p2p::directory::DirectoryChange;
 use tokio::sync::mpsc;
 
-use crate::cluster::caches::applier::DirectoryApplier;
 use crate::cluster::caches::steps::{ApplyStep, ApplySteps, steps_at_start};
 use crate::cluster::directory::events::ClusterEvent;
 use crate::cluster::log_writer::HasLogWriter;
+use crate::cluster::member::Member;
 use crate::cluster::replica::driver::{ReactorEvent, ReactorQueues};
-use crate::cluster::start::LogWritingComponents;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::service::peer_requests::respond;
@@ -31,14 +30,14 @@ async fn handle_queue(
     cluster: Arc<Cluster>,
     mut queue: mpsc::Receiver<ReactorEvent>,
 ) {
+    let member = &cluster.member;
     let events = &cluster.context.events;
     while let Some(next) = queue.recv().await {
         match next {
             ReactorEvent::DirectoryChanged(changes) => {
                 add_to_recent_pushes(&services, &changes);
                 let cluster = Arc::clone(&cluster);
-                let writer = Arc::clone(&cluster.parts.writer);
-                let applied = writer.blocking(move |_| apply_changes(&cluster, changes));
+                let applied = member.blocking(move |_| apply_changes(&cluster, changes));
                 applied.await;
             }
             ReactorEvent::PeerUp(node) => {
@@ -57,9 +56,9 @@ async fn handle_queue(
             ReactorEvent::PeerDown(node) => {
                 tracing::info!(%node, "a member disconnected");
             }
-            ReactorEvent::PeerReached(node, address) => cluster.addresses.remember(node, address),
+            ReactorEvent::PeerReached(node, address) => member.addresses.remember(node, address),
             ReactorEvent::PeerAdvertised(node, addresses) => {
-                cluster.addresses.remember_advertised(node, addresses);
+                member.addresses.remember_advertised(node, addresses);
             }
             ReactorEvent::PeerQuery { from, query, reply } => {
                 let services = Arc::clone(&services);
@@ -73,35 +72,33 @@ async fn handle_queue(
             }
             ReactorEvent::LogWritable => {
                 let services = Arc::clone(&services);
-                let parts = cluster.parts.clone();
-                let writer = &cluster.parts.writer;
-                let written = writer.blocking(move |_| write_due_records(&services, &parts));
+                let written = member.blocking(move |member| write_due_records(&services, member));
                 written.await;
-                cluster.parts.announcer.retry_due.notify_one();
+                member.announcer.retry_due.notify_one();
             }
         }
     }
 }
 
 async fn run_step(cluster: &Cluster, step: ApplyStep) {
-    let follow = move |applier: &DirectoryApplier| applier.run_or_retry(ApplySteps::from([step]));
-    cluster.parts.applier.blocking(follow).await;
+    let follow = move |member: &Member| member.applier.run_or_retry(ApplySteps::from([step]));
+    cluster.member.blocking(follow).await;
 }
 
 /// After its start, a node writes nothing until it is sure that no peer has a newer part of its log, which it would
 /// contradict. This writes the records that have waited for that. `introduce` writes its certificate and heartbeat.
-fn write_due_records(services: &Services, parts: &LogWritingComponents) {
-    let records = &parts.member_records;
+fn write_due_records(services: &Services, member: &Member) {
+    let records = &member.records;
     records.introduce();
     records.announce_revoked_tokens(&services.tokens).detach();
-    parts.applier.run_or_retry(steps_at_start());
+    member.applier.run_or_retry(steps_at_start());
 }
 
 /// Applies directory changes locally. Caches and pins come first: they determine what is needed.
 pub(crate) fn apply_changes(cluster: &Cluster, changes: Vec<DirectoryChange>) {
-    let parts = &cluster.parts;
+    let member = &cluster.member;
     let events = &cluster.context.events;
-    let steps_run = parts.applier.apply_changes(&changes);
+    let steps_run = member.applier.apply_changes(&changes);
     if steps_run.contains(&ApplyStep::Members) {
         ban_revoked(cluster);
     }
@@ -112,24 +109,24 @@ pub(crate) fn apply_changes(cluster: &Cluster, changes: Vec<DirectoryChange>) {
         match change {
             DirectoryChange::Path { cache, hash } => {
                 // The cached result of looking the path up is now stale. A keeper queues the path for the bucket.
-                cluster.finder.forget(cache, &hash);
+                member.finder.forget(cache, &hash);
                 paths.entry(cache).or_default().push(hash);
                 if let Some(keeper) = cluster.keeper() {
-                    let dots = cluster.view.dots_not_durable(cache, hash);
+                    let dots = cluster.context.view.dots_not_durable(cache, hash);
                     if !dots.is_empty() {
-                        keeper.writer.enqueue((cache, hash), &dots);
+                        keeper.uploader.enqueue((cache, hash), &dots);
                     }
                 }
             }
             // The path has a new build log or realisation, which may need copies.
             DirectoryChange::Attachment { cache, hash } => {
-                parts.promises.queue.paths.add((cache, hash))
+                member.promises.queue.paths.add((cache, hash))
             }
             DirectoryChange::Durable(node) => {
                 // If another keeper has written to the bucket, this node's index of the bucket is out of date.
                 events.send(ClusterEvent::DurableChanged);
                 if node != cluster.context.me
-                    && let Some(bucket) = cluster.bucket()
+                    && let Some(bucket) = &cluster.context.bucket
                 {
                     bucket.refresh_due.notify_one();
                 }
@@ -138,13 +135,13 @@ pub(crate) fn apply_changes(cluster: &Cluster, changes: Vec<DirectoryChange>) {
                 // The change may have retired a signing key. The journal is updated now, so that a cluster that is
                 // rebuilt from the bucket does not get that key back.
                 if let Some(keeper) = cluster.keeper() {
-                    keeper.writer.backlog.request_journal_write();
+                    keeper.uploader.backlog.request_journal_write();
                 }
             }
             DirectoryChange::PromiseWithdrawn(_) => events.send(ClusterEvent::CopiesChanged),
             // A former keeper's journal has to be read, and a revoked one's paths have to be made durable again.
             DirectoryChange::Member(node) => {
-                must_check_bucket |= cluster.view.is_former_keeper(node);
+                must_check_bucket |= cluster.context.view.is_former_keeper(node);
             }
             DirectoryChange::Grant(_)
             | DirectoryChange::Holders(_)
@@ -154,13 +151,13 @@ pub(crate) fn apply_changes(cluster: &Cluster, changes: Vec<DirectoryChange>) {
     }
     for (cache, hashes) in paths {
         // The planner decides whether this node must now fetch, update or delete these paths.
-        parts.planner.on_records_changed(cache, &hashes);
+        member.planner.on_records_changed(cache, &hashes);
     }
     if must_check_bucket {
         if let Some(backlog) = cluster.backlog() {
             backlog.queue.request_scan();
         }
-        if let Some(bucket) = cluster.bucket() {
+        if let Some(bucket) = &cluster.context.bucket {
             bucket.refresh_due.notify_one();
         }
         events.send(ClusterEvent::DurableChanged);
@@ -170,7 +167,7 @@ pub(crate) fn apply_changes(cluster: &Cluster, changes: Vec<DirectoryChange>) {
 
 fn ban_revoked(cluster: &Cluster) {
     for node in cluster.context.connected() {
-        if cluster.view.is_revoked(node) {
+        if cluster.context.view.is_revoked(node) {
             let context = cluster.context.clone();
             spawn(async move { context.ban_revoked(node).await });
         }

@@ -6,8 +6,8 @@ use crate::api::ErrorKind;
 use crate::api::caveats::{Caveat, unheard, warning};
 use crate::api::failure::Failure;
 use crate::api::token::{CachePattern, CacheRights, TokenRevoke, TokenView};
+use crate::cluster::context::ClusterContext;
 use crate::service::Services;
-use crate::service::cluster::Cluster;
 use crate::sys::clock::unix_now;
 
 /// Revokes a token or a subject on this node, and announces that to the cluster.
@@ -24,7 +24,7 @@ pub(crate) async fn revoke(
         let tokens = &services.tokens;
         tokens.revoke(&target, unix_now())?;
         if let Some(cluster) = services.cluster.get() {
-            let records = &cluster.parts.member_records;
+            let records = &cluster.member.records;
             records.announce_revoked_tokens(tokens).wait()?;
         }
         let issued = tokens.list(unix_now());
@@ -35,7 +35,7 @@ pub(crate) async fn revoke(
         return Ok(Vec::new());
     };
     let mut caveats = Vec::new();
-    if !may_write_all(&cluster) {
+    if !may_write_all(&cluster.context) {
         if !is_issuer {
             let message = format!("the token is revoked only in part: {FOREIGN_TOKENS}");
             return Err(Failure::new(ErrorKind::Conflict, message));
@@ -58,7 +58,7 @@ pub(crate) fn issue_caveats(services: &Services, granted: &CacheRights) -> Vec<C
     };
     for cache in services.local.caches.shared() {
         let rights = granted.for_cache(&cache.name);
-        if (rights.push || rights.delete || rights.pin) && !cluster.parts.writer.may_write(cache.id)
+        if (rights.push || rights.delete || rights.pin) && !cluster.context.log.may_write(cache.id)
         {
             caveats.push(warning(format!(
                 "the token cannot change \"{}\", because this node may not write that cache: issue it on a member that may",
@@ -77,8 +77,8 @@ fn is_named(token: &TokenView, target: &TokenRevoke) -> bool {
 }
 
 /// The caches that this node knows are no guide, since other members may have local ones.
-fn may_write_all(cluster: &Cluster) -> bool {
-    let certificate = cluster.view.member(cluster.context.me);
+fn may_write_all(context: &ClusterContext) -> bool {
+    let certificate = context.view.member(context.me);
     certificate.is_some_and(|own| own.scopes.write().contains(&CachePattern::any()))
 }
 

@@ -44,8 +44,13 @@ impl WriterPair {
         let id = one.cache_id(name);
         until("both may write", || {
             [&one, &two].iter().all(|member| {
-                let writes =
-                    |of: &TestMember| member.cluster().view.may_write(of.cluster().context.me, id);
+                let writes = |of: &TestMember| {
+                    member
+                        .cluster()
+                        .context
+                        .view
+                        .may_write(of.cluster().context.me, id)
+                };
                 let key = member.shared(&id);
                 writes(&one) && writes(&two) && key.is_some_and(|cache| cache.secret.is_some())
             })
@@ -62,7 +67,7 @@ impl WriterPair {
         };
         until("the path is announced", || !pair.dots(&pair.one).is_empty()).await;
         until("the outbox is empty", || {
-            pair.one.cluster().parts.announcer.count_pending() == 0
+            pair.one.cluster().member.announcer.count_pending() == 0
         })
         .await;
         pair.first = pair.dots(&pair.one);
@@ -73,11 +78,11 @@ impl WriterPair {
     }
 
     fn dots(&self, at: &TestMember) -> Vec<RecordId> {
-        at.cluster().view.dots(self.id, &self.hash)
+        at.cluster().context.view.dots(self.id, &self.hash)
     }
 
     fn signatures(&self, at: &TestMember) -> usize {
-        let record = at.cluster().view.path(self.id, &self.hash);
+        let record = at.cluster().context.view.path(self.id, &self.hash);
         record.map_or(0, |record| record.info.signatures.len())
     }
 
@@ -101,7 +106,7 @@ impl WriterPair {
         let removal = Record::Remove(PathRemovalRecord { dots, reason });
         self.two.append(vec![removal]).await;
         for member in [&self.one, &self.two] {
-            let removals = || member.cluster().view.sizes().0.removals;
+            let removals = || member.cluster().context.view.sizes().0.removals;
             until("the removal arrives", || removals() > 0).await;
         }
     }
@@ -117,7 +122,7 @@ impl WriterPair {
             member.until_known(self.id, &self.hash).await;
         }
         assert!(self.is_here(author));
-        let announcer = || author.cluster().parts.announcer.count_pending();
+        let announcer = || author.cluster().member.announcer.count_pending();
         until("nothing is left to announce", || announcer() == 0).await;
     }
 
@@ -169,8 +174,8 @@ async fn repush_of_a_peers_path_survives_a_concurrent_removal() {
 async fn a_push_survives_a_removal_before_its_announcement() {
     for name in ["main", "vault"] {
         let pair = WriterPair::with_pushed_path(name).await;
-        let announcer = pair.one.cluster().parts.announcer.clone();
-        let planner = pair.one.cluster().parts.planner.clone();
+        let announcer = pair.one.cluster().member.announcer.clone();
+        let planner = pair.one.cluster().member.planner.clone();
         let id = pair.id;
         let hash = pair.hash;
         let note = move || {
@@ -185,8 +190,8 @@ async fn a_push_survives_a_removal_before_its_announcement() {
         };
         spawn_blocking(note).await.unwrap();
         pair.remove_first_at_two().await;
-        let announcer = pair.one.cluster().parts.announcer.clone();
-        let planner = pair.one.cluster().parts.planner.clone();
+        let announcer = pair.one.cluster().member.announcer.clone();
+        let planner = pair.one.cluster().member.planner.clone();
         let look = move || {
             planner.on_records_changed(id, &[hash]);
             announcer.announce_pending(&announcer.backlog()).unwrap();
@@ -203,7 +208,7 @@ async fn a_push_survives_a_removal_before_its_announcement() {
 async fn a_retry_keeps_the_entry_of_a_push_that_is_being_committed() {
     let pair = WriterPair::with_pushed_path("main").await;
     let id = pair.id;
-    let announcer = pair.one.cluster().parts.announcer.clone();
+    let announcer = pair.one.cluster().member.announcer.clone();
     let cache = pair.one.cache("main");
     let hash = StorePathHash::from_bytes([2; 20]);
     let push = move || {
@@ -228,10 +233,10 @@ async fn a_retry_keeps_the_entry_of_a_push_that_is_being_committed() {
 async fn a_path_signed_with_a_new_key_does_not_survive_a_concurrent_removal() {
     let pair = WriterPair::with_pushed_path("main").await;
     let id = pair.id;
-    let applier = pair.one.cluster().parts.applier.clone();
-    let rotated = applier.blocking(move |applier| {
+    let member = pair.one.cluster().member.clone();
+    let rotated = member.blocking(move |member| {
         let secret = SecretKey::generate("next", [2; 32]).unwrap();
-        applier.change_cache(id, Some(&secret), |config| {
+        member.applier.change_cache(id, Some(&secret), |config| {
             config.rotate_key(secret.public(), None)
         })
     });
@@ -250,12 +255,19 @@ async fn a_repeat_does_not_survive_a_removal_before_its_announcement() {
     let pair = WriterPair::with_pushed_path("main").await;
     let id = pair.id;
     let hash = pair.hash;
-    let announcer = pair.one.cluster().parts.announcer.clone();
-    let noted = announcer
-        .blocking(move |announcer| announcer.add_to_outbox(id, &[hash], AnnounceCause::Repeated));
+    let member = pair.one.cluster().member.clone();
+    let noted = member.blocking(move |member| {
+        member
+            .announcer
+            .add_to_outbox(id, &[hash], AnnounceCause::Repeated)
+    });
     noted.await.unwrap();
     pair.remove_first_at_two().await;
-    let retried = announcer.blocking(|announcer| announcer.announce_pending(&announcer.backlog()));
+    let retried = member.blocking(|member| {
+        member
+            .announcer
+            .announce_pending(&member.announcer.backlog())
+    });
     retried.await.unwrap();
     pair.until_gone().await;
 }
@@ -279,14 +291,14 @@ async fn a_removal_right_after_a_push_removes_the_new_record() {
         pair.plan(&pair.two, false).await;
     }
     pair.remove_everywhere().await;
-    assert_eq!(pair.two.cluster().parts.announcer.count_pending(), 0);
+    assert_eq!(pair.two.cluster().member.announcer.count_pending(), 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn dry_runs_and_read_only_members_announce_nothing() {
     let pair = WriterPair::with_pushed_path("main").await;
     pair.plan(&pair.one, true).await;
-    assert_eq!(pair.one.cluster().parts.announcer.count_pending(), 0);
+    assert_eq!(pair.one.cluster().member.announcer.count_pending(), 0);
     assert_eq!(pair.dots(&pair.one), pair.first);
 
     let reader = TestMember::start().await;
@@ -297,7 +309,7 @@ async fn dry_runs_and_read_only_members_announce_nothing() {
     .await;
     reader.store_copy("main", 1, noise("main", 50_000)).await;
     pair.plan(&reader, false).await;
-    assert_eq!(reader.cluster().parts.announcer.count_pending(), 0);
+    assert_eq!(reader.cluster().member.announcer.count_pending(), 0);
     assert_eq!(pair.dots(&reader), pair.first);
 }
 
@@ -311,7 +323,7 @@ async fn repush_signs_a_path_without_a_valid_signature() {
     pair.plan(&pair.two, false).await;
     assert_eq!(pair.row(&pair.two).info.signatures.len(), 1);
     until("it is announced with the signature", || {
-        let record = pair.one.cluster().view.path(pair.id, &pair.hash);
+        let record = pair.one.cluster().context.view.path(pair.id, &pair.hash);
         let is_new = pair.dots(&pair.one) != pair.first;
         is_new && record.is_some_and(|record| record.info.signatures.len() == 1)
     })
@@ -334,28 +346,38 @@ async fn an_unannounceable_path_stays_local_and_is_counted() {
     for name in ["main", "vault"] {
         let pair = WriterPair::with_pushed_path(name).await;
         let (hash, _) = pair.one.publish_referring(name, 25_000).await;
-        let announcer = pair.one.cluster().parts.announcer.clone();
+        let announcer = pair.one.cluster().member.announcer.clone();
         assert!(announcer.is_unannounceable(pair.id, &hash));
 
-        let planner = pair.one.cluster().parts.planner.clone();
+        let planner = pair.one.cluster().member.planner.clone();
         let look = move || {
             announcer.announce_pending(&announcer.backlog()).unwrap();
             planner.sweep(SweepDepth::Records).unwrap();
             (announcer.count_unannounceable(), announcer.count_pending())
         };
         until("the other path is announced", || {
-            pair.one.cluster().parts.announcer.count_pending() == 0
+            pair.one.cluster().member.announcer.count_pending() == 0
         })
         .await;
         assert_eq!(spawn_blocking(look).await.unwrap(), (1, 0), "{name}");
         let reply = pair.one.plan(name, hash, false).await;
         assert_eq!((reply.missing, reply.untold), (vec![], vec![hash]));
-        assert!(pair.two.cluster().view.path(pair.id, &hash).is_none());
+        assert!(
+            pair.two
+                .cluster()
+                .context
+                .view
+                .path(pair.id, &hash)
+                .is_none()
+        );
 
         let remove = json!({ "paths": [hash], "force": false, "dry_run": false });
         let route = format!("/caches/{name}/remove");
         pair.one.post(&route, remove).await;
-        assert_eq!(pair.one.cluster().parts.announcer.count_unannounceable(), 0);
+        assert_eq!(
+            pair.one.cluster().member.announcer.count_unannounceable(),
+            0
+        );
     }
 }
 
@@ -375,6 +397,7 @@ async fn only_local_pushes_are_signed_with_the_next_key() {
     let keys_known = |member: &TestMember| {
         member
             .cluster()
+            .context
             .view
             .cache(pair.id)
             .unwrap()
@@ -402,7 +425,7 @@ async fn only_local_pushes_are_signed_with_the_next_key() {
         let is_noted = || {
             pair.two
                 .cluster()
-                .parts
+                .member
                 .announcer
                 .is_pending(pair.id, &hash)
         };
@@ -440,7 +463,7 @@ async fn only_local_pushes_are_signed_with_the_next_key() {
     assert_eq!(signed_by(&own), [new.name()]);
     assert_eq!(signed_by(&changed), [old.name()]);
     assert_eq!(signed_by(&theirs), [old.name()]);
-    let announced = pair.two.cluster().view.path(pair.id, &own).unwrap();
+    let announced = pair.two.cluster().context.view.path(pair.id, &own).unwrap();
     assert_eq!(
         announced.info.signatures,
         pair.two.row("main", &own).unwrap().info.signatures

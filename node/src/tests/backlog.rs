@@ -30,9 +30,9 @@ async fn until_copied(from: &TestMember, to: &TestMember) {
             .is_some_and(|cache| to.row(cache.name.as_str(), &hash).is_some())
     };
     until("all copies", || (0..PATHS).all(is_copied)).await;
-    let promises = from.cluster().parts.promises.clone();
+    let member = from.cluster().member.clone();
     until("all copies to be known", || {
-        find_shortfalls(&promises).missing == 0
+        find_shortfalls(&member).missing == 0
     })
     .await;
 }
@@ -43,11 +43,11 @@ async fn every_path_of_a_full_cache_is_announced_and_copied_across_a_restart() {
     let two = start().await;
     publish_all(&one).await;
     one.post("/cluster/init", json!({})).await;
-    assert!(one.cluster().parts.announcer.estimate_unpaged_paths() > 0);
+    assert!(one.cluster().member.announcer.estimate_unpaged_paths() > 0);
     let one = one.restart().await;
     one.admit(&two, "*", &[]).await;
     until_copied(&one, &two).await;
-    let announcer = one.cluster().parts.announcer.clone();
+    let announcer = one.cluster().member.announcer.clone();
     until("an empty outbox", || {
         announcer.estimate_unpaged_paths() == 0 && announcer.count_pending() == 0
     })
@@ -79,5 +79,5 @@ async fn paths_that_no_member_takes_are_counted() {
     assert_eq!(status().paths_with_one_copy, 1);
     assert!(!status().one_copy_is_on_server);
     assert_eq!(status().paths_lacking_copies, 1);
-    assert_eq!(two.cluster().exchange.traffic().total().received, 0);
+    assert_eq!(two.cluster().context.exchange.traffic().total().received, 0);
 }

@@ -117,7 +117,7 @@ impl TestKeeper {
 
     /// Admits another keeper on the same bucket and waits until both see each other.
     async fn admit_keeper(&self) -> Self {
-        let keepers = self.member.cluster().view.keepers().len() + 1;
+        let keepers = self.member.cluster().context.view.keepers().len() + 1;
         let other = Self::start(self.bucket.new_shared_client()).await;
         let terms = json!({
             "role": "keeper", "read": ["*"], "write": ["*"], "expires_seconds": 600, "uses": 1,
@@ -128,8 +128,8 @@ impl TestKeeper {
         let one = self.member.cluster();
         let two = other.member.cluster();
         until("both know that they are keepers, and the cache", || {
-            let knows = |cluster: &Cluster| cluster.view.keepers().len() == keepers;
-            knows(&one) && knows(&two) && two.view.cache(cache).is_some()
+            let knows = |cluster: &Cluster| cluster.context.view.keepers().len() == keepers;
+            knows(&one) && knows(&two) && two.context.view.cache(cache).is_some()
         })
         .await;
         other
@@ -248,7 +248,7 @@ impl TestKeeper {
     }
 
     fn dots(&self, path: &StorePathHash) -> Vec<RecordId> {
-        self.member.cluster().view.dots(self.cache(), path)
+        self.member.cluster().context.view.dots(self.cache(), path)
     }
 
     /// The text of the cluster's key.
@@ -329,7 +329,7 @@ pub(super) async fn fetch(
     member: &TestMember,
     announced: &AnnouncedNar,
 ) -> Result<(), DownloadError> {
-    let handle = TestFetcher::of(&member.cluster()).download(announced, DownloadPurpose::Client);
+    let handle = TestFetcher::of(&member.services).download(announced, DownloadPurpose::Client);
     handle.until_stored().await?;
     assert!(member.services.local.store.nar(&announced.nar)?.is_some());
     Ok(())
@@ -410,7 +410,8 @@ async fn a_download_uses_packs_that_appear_after_it_began() {
     let cluster = reader.member.cluster();
     announced.cache = reader.cache();
 
-    let handle = TestFetcher::of(&cluster).download(&announced, DownloadPurpose::Client);
+    let handle =
+        TestFetcher::of(&reader.member.services).download(&announced, DownloadPurpose::Client);
     let deadline = tokio::time::Instant::now() + Duration::from_millis(200);
     let outcome = wait_for_sources(&handle, deadline).await;
     assert!(matches!(outcome, Err(DownloadError::Timeout)));
@@ -420,7 +421,14 @@ async fn a_download_uses_packs_that_appear_after_it_began() {
         let body = objects[&writer.object_of(&pack)].clone();
         reader.bucket.insert_object(&reader.object_of(&pack), body);
     }
-    cluster.bucket().unwrap().index_all_packs().await.unwrap();
+    cluster
+        .context
+        .bucket
+        .as_ref()
+        .unwrap()
+        .index_all_packs()
+        .await
+        .unwrap();
     handle.until_stored().await.unwrap();
 }
 
@@ -453,11 +461,11 @@ async fn a_forged_path_is_not_marked_durable() {
     let (own, _) = outsider.publish("den", 2, noise("own", 100_000)).await;
     let cluster = keeper.member.cluster();
     until("the other one is durable", || {
-        cluster.view.is_durable(den, own)
+        cluster.context.view.is_durable(den, own)
     })
     .await;
-    assert!(cluster.view.path(den, &forged).is_some());
-    assert!(!cluster.view.is_durable(den, forged));
+    assert!(cluster.context.view.path(den, &forged).is_some());
+    assert!(!cluster.context.view.is_durable(den, forged));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -555,7 +563,14 @@ async fn a_dead_keepers_records_are_read_from_the_bucket() {
     let collected = two.collect(true).await;
     assert_eq!(collected["stops"], json!([]), "{collected}");
     assert_eq!(collected["unknown"], 0, "{collected}");
-    assert!(two.member.cluster().view.path(cache, &path).is_some());
+    assert!(
+        two.member
+            .cluster()
+            .context
+            .view
+            .path(cache, &path)
+            .is_some()
+    );
 }
 
 /// A long list of changes collapses, and then hides a keeper's announcement.
@@ -564,7 +579,7 @@ async fn the_index_is_refreshed_when_everything_may_have_changed() {
     let one = TestKeeper::start_founder(MemoryBucket::new()).await;
     let two = one.admit_keeper().await;
     two.partition_from(&one).await;
-    let bucket = two.member.cluster().bucket().unwrap().clone();
+    let bucket = two.member.cluster().context.bucket.clone().unwrap();
     // Two refreshes may still be due from the join.
     for number in 1..=3 {
         let (_, nar) = one.push_durable(number, vec![number; 1000]).await;
@@ -603,8 +618,8 @@ async fn pinning_a_bucket_only_path_needs_a_reachable_keeper() {
         "the member is connected to both, and knows the path",
         || {
             let is_here = member.shared(&id).is_some();
-            let is_known =
-                cluster.view.path(id, &path).is_some() && cluster.view.is_durable(id, path);
+            let is_known = cluster.context.view.path(id, &path).is_some()
+                && cluster.context.view.is_durable(id, path);
             is_here && is_known && cluster.context.network.peers().len() == 2
         },
     )
@@ -636,7 +651,7 @@ async fn pinning_a_bucket_only_path_needs_a_reachable_keeper() {
 #[tokio::test(flavor = "multi_thread")]
 async fn damaged_packs_are_rewritten_and_deleted() {
     let keeper = TestKeeper::start_founder(MemoryBucket::new()).await;
-    let shared = keeper.member.cluster().bucket().cloned().unwrap();
+    let shared = keeper.member.cluster().context.bucket.clone().unwrap();
     let (path, _) = keeper.push_durable(1, noise("one", 500_000)).await;
     for is_cut in [true, false] {
         let damaged = keeper.packs();
@@ -669,7 +684,7 @@ async fn a_keeper_repairs_damage_found_by_a_reader() {
     let (keeper, path, announced) = TestKeeper::with_path(500_000).await;
     let reader = TestKeeper::start(keeper.bucket.new_shared_client()).await;
     keeper.member.admit(&reader.member, "*", &[]).await;
-    let shared = reader.member.cluster().bucket().cloned().unwrap();
+    let shared = reader.member.cluster().context.bucket.clone().unwrap();
     until("it knows the bucket", || shared.has(&announced.manifest)).await;
     let location = shared.find(announced.manifest.as_bytes()).unwrap().unwrap();
     let object = keeper.object_of(&location.pack);
@@ -713,7 +728,7 @@ async fn a_path_recovers_from_transient_corruption() {
     let intact = remains.bucket.objects()[&object].clone();
     corrupt_object(&remains.bucket, &object, 200_000);
     let (rebuilt, _) = remains.rebuild().await;
-    let shared = rebuilt.member.cluster().bucket().cloned().unwrap();
+    let shared = rebuilt.member.cluster().context.bucket.clone().unwrap();
     until("it is indexed", || shared.has(&announced.manifest)).await;
     tokio::select! {
         outcome = fetch(&rebuilt.member, &announced) => panic!("the fetch has ended: {outcome:?}"),
@@ -803,10 +818,10 @@ async fn many_small_paths_take_few_requests() {
     let cluster = keeper.member.cluster();
     let cache = keeper.cache();
     until("all of them are announced", || {
-        cluster.view.count_paths(cache) == 100
+        cluster.context.view.count_paths(cache) == 100
     })
     .await;
-    let before = BTreeMap::from([(cluster.context.me, cluster.view.log_end())]);
+    let before = BTreeMap::from([(cluster.context.me, cluster.context.view.log_end())]);
     keeper.bucket.set_down(false);
     for path in &pushed {
         keeper.until_durable(*path).await;
@@ -814,7 +829,11 @@ async fn many_small_paths_take_few_requests() {
     let counters = keeper.bucket.counters();
     let puts = keeper.objects().len();
     assert!(puts <= 12, "{puts} objects, {counters:?}");
-    let since = cluster.view.unjournaled_segments(&before, 1 << 20).segments;
+    let since = cluster
+        .context
+        .view
+        .unjournaled_segments(&before, 1 << 20)
+        .segments;
     let len: usize = since.iter().map(Vec::len).sum();
     println!("=> {len} bytes announced for 100 paths");
     assert!((100..=100 * 250).contains(&len), "{len}");
@@ -830,7 +849,7 @@ async fn damaged_bytes_of_the_bucket_are_not_served() {
     let (rebuilt, _) = remains.rebuild().await;
     let outcome = fetch(&rebuilt.member, &announced).await;
     assert!(outcome.is_err(), "{outcome:?}");
-    let shared = rebuilt.member.cluster().bucket().cloned().unwrap();
+    let shared = rebuilt.member.cluster().context.bucket.clone().unwrap();
     until("the damage is known", || shared.damaged_count() == 1).await;
 }
 
@@ -841,7 +860,12 @@ async fn a_nar_that_begins_damaged_in_the_bucket_is_a_404() {
     let manifest = keeper.member.services.local.store.manifest(&announced.nar);
     let first = manifest.unwrap().unwrap().chunks()[0].id;
     let cluster = keeper.member.cluster();
-    let location = cluster.bucket().unwrap().find(first.as_bytes());
+    let location = cluster
+        .context
+        .bucket
+        .as_ref()
+        .unwrap()
+        .find(first.as_bytes());
     let location = location.unwrap().unwrap();
     let object = keeper.object_of(&location.pack);
     drop(cluster);
@@ -896,12 +920,17 @@ async fn nodes_share_the_reading_of_the_bucket() {
         until("it is connected to all, and knows of the path", || {
             let cluster = other.member.cluster();
             cluster.context.network.peers().len() == NODES
-                && cluster.view.path(cache, &path).is_some()
+                && cluster.context.view.path(cache, &path).is_some()
         })
         .await;
         let cluster = other.member.cluster();
         until("it knows the bucket", || {
-            cluster.bucket().unwrap().has(&announced.manifest)
+            cluster
+                .context
+                .bucket
+                .as_ref()
+                .unwrap()
+                .has(&announced.manifest)
         })
         .await;
     }
@@ -984,7 +1013,7 @@ async fn a_download_outlasts_a_silence_of_the_bucket() {
     keeper.member.admit(&member, "*", &[]).await;
     member.until_known(keeper.cache(), &path).await;
     let cluster = member.cluster();
-    let shared = cluster.view.bucket.get().unwrap();
+    let shared = cluster.context.bucket.as_ref().unwrap();
     assert!(shared.has_after_refresh(announced.manifest).await);
     // A keeper that is merely off would be awaited itself.
     let id = keeper.member.id();
@@ -995,7 +1024,7 @@ async fn a_download_outlasts_a_silence_of_the_bucket() {
     .await;
 
     bucket.is_responding.send_replace(false);
-    let handle = TestFetcher::of(&cluster).download(&announced, DownloadPurpose::Client);
+    let handle = TestFetcher::of(&member.services).download(&announced, DownloadPurpose::Client);
     let early_end = timeout(NO_SOURCE_AFTER * 3 / 2, handle.until_verified()).await;
     assert!(early_end.is_err(), "{early_end:?}");
     assert_eq!(shared.reachability(), Reachability::Awaited);

@@ -203,7 +203,7 @@ async fn publish_and_fetch(
     let contents = version(number, LEN);
     let (hash, announced) = founder.publish(cache, number, contents.clone()).await;
     reader.until_known(announced.cache, &hash).await;
-    let exchange = reader.cluster().exchange.clone();
+    let exchange = reader.cluster().context.exchange.clone();
     slow_down(&exchange, founder.cluster().context.me);
     let before = exchange.traffic().total().received;
     let nar = reader
@@ -304,6 +304,7 @@ pub(super) async fn first_chunk(
     let (listener, mut replies) = mpsc::channel(1);
     let _call = member
         .cluster()
+        .context
         .exchange
         .send(peer, request, &listener)
         .unwrap();

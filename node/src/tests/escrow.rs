@@ -30,10 +30,16 @@ async fn a_private_cache_comes_back_with_the_clusters_key() {
     let cluster = keeper.member.cluster();
     let vault = keeper.member.cache(VAULT);
     let id = vault.settings.shared_as.unwrap();
-    let record = cluster.view.path(id, &path);
+    let record = cluster.context.view.path(id, &path);
     assert!(record.is_some());
 
-    let seed = cluster.members.files.owner_seed(&id).unwrap().unwrap();
+    let seed = cluster
+        .context
+        .members
+        .files
+        .owner_seed(&id)
+        .unwrap()
+        .unwrap();
     let reading = EpochKey::derive(&seed, 1).unwrap();
     let hash = path.to_string();
     let signing = vault.secret.as_ref().unwrap().to_text();
@@ -59,7 +65,7 @@ async fn a_private_cache_comes_back_with_the_clusters_key() {
     let (rebuilt, reply) = keeper.lose_all_nodes().rebuild().await;
     assert_eq!(reply["unopened"], 0, "{reply}");
     let member = &rebuilt.member;
-    assert_eq!(member.cluster().view.path(id, &path), record);
+    assert_eq!(member.cluster().context.view.path(id, &path), record);
     fetch(member, &announced).await.unwrap();
 
     // The cache keeps its key and its access control.
@@ -74,7 +80,7 @@ async fn a_private_cache_comes_back_with_the_clusters_key() {
     reader.until_known(id, &path).await;
     reader.until_known(id, &later).await;
     assert!(outsider.shared(&id).is_none());
-    assert!(outsider.cluster().view.path(id, &path).is_none());
+    assert!(outsider.cluster().context.view.path(id, &path).is_none());
 }
 
 /// For a cache created by an older version, the bucket has the paths but no key to decrypt them.
@@ -101,13 +107,13 @@ async fn a_path_without_an_escrowed_key_is_not_durable() {
     };
     let id = config.genesis.cache_id();
     let cluster = keeper.member.cluster();
-    let writer = Arc::clone(&cluster.parts.writer);
+    let context = cluster.context.clone();
     let founded = spawn_blocking(move || {
-        writer.keys.init(id, &seed).unwrap();
+        let keys = &context.reader_keys;
+        keys.init(id, &seed).unwrap();
         let config = Record::Cache(Signed::new(config, &owner));
-        writer
-            .append(writer.keys.seal(id, &[config]).unwrap())
-            .detach();
+        let sealed = keys.seal(id, &[config]).unwrap();
+        context.log.append(sealed).detach();
     });
     founded.await.unwrap();
     until("the cache is here", || caches.find_shared(&id).is_some()).await;
@@ -116,16 +122,16 @@ async fn a_path_without_an_escrowed_key_is_not_durable() {
     let contents = noise("one", 100_000);
     let (path, _) = keeper.member.publish(VAULT, 1, contents).await;
     until("the bucket has the path", || {
-        cluster.view.is_durable(id, path)
+        cluster.context.view.is_durable(id, path)
     })
     .await;
     let refused = keeper.is_durable(VAULT, path, 0).await.unwrap_err();
     assert!(refused.contains("`cluster rebuild`"), "{refused}");
 
-    let configs = Arc::clone(&cluster.parts.configs);
-    let applier = Arc::clone(&cluster.parts.applier);
+    let files = cluster.context.members.files.clone();
+    let applier = Arc::clone(&cluster.member.applier);
     let started = spawn_blocking(move || {
-        configs.members.files.write_owner_seed(&id, &seed).unwrap();
+        files.write_owner_seed(&id, &seed).unwrap();
         applier.run_steps(&[ApplyStep::Grants]).unwrap();
     });
     started.await.unwrap();

@@ -44,8 +44,8 @@ async fn copies_odd_frame(founder: &TestMember, write: &str) -> bool {
     assert_eq!(announced.file.0, odd_hash);
     founder.until_known(id, &hash).await;
     let cluster = founder.cluster();
-    let record = cluster.finder.find_path(id, hash).await.unwrap();
-    cluster.paths().copy(record).await
+    let record = cluster.member.finder.find_path(id, hash).await.unwrap();
+    cluster.sources.paths.copy(record).await
 }
 
 /// Stores a file as one uncompressed chunk, under a hash that is not checked.

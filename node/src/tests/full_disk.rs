@@ -9,7 +9,13 @@ use crate::tests::member::TestMember;
 use crate::tests::world::{noise, until};
 
 fn has_unwritten(member: &TestMember) -> bool {
-    member.cluster().view.replica().log().has_unwritten()
+    member
+        .cluster()
+        .context
+        .view
+        .replica()
+        .log()
+        .has_unwritten()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -28,7 +34,7 @@ async fn a_quarantine_arrives_and_is_written_later() {
     until("the news is written", || !has_unwritten(&member)).await;
     admin.stop().await;
     let member = member.restart().await;
-    let view = &member.cluster().view;
+    let view = &member.cluster().context.view;
     assert!(view.directory().quarantined_at(id, bad).is_some());
 }
 
@@ -44,7 +50,14 @@ async fn a_revocation_arrives() {
         .post(&format!("/peers/{}/revoke", thief.id()), json!({}))
         .await;
     until("the thief is shut out", || !is_connected()).await;
-    assert!(member.cluster().view.directory().is_revoked(thief.id()));
+    assert!(
+        member
+            .cluster()
+            .context
+            .view
+            .directory()
+            .is_revoked(thief.id())
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -61,7 +74,13 @@ async fn a_new_pin_guards_its_path_and_other_paths_can_be_removed() {
         .await
         .expect(200);
     until("the pin has arrived", || {
-        !member.cluster().view.directory().pins(id).is_empty()
+        !member
+            .cluster()
+            .context
+            .view
+            .directory()
+            .pins(id)
+            .is_empty()
     })
     .await;
 
@@ -91,7 +110,7 @@ async fn no_promise_relies_on_a_record_that_is_only_in_memory() {
         let cache = member.shared(&id).unwrap();
         let cluster = member.cluster();
         let promised =
-            member.run_blocking(move |_| cluster.parts.promises.promise(&cache, &[build]));
+            member.run_blocking(move |_| cluster.member.promises.promise(&cache, &[build]));
         promised.await.unwrap().0
     };
     assert_eq!(promise().await, []);

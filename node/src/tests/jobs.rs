@@ -47,8 +47,12 @@ impl CiJobFixture {
         job.post("/cluster/join", join).await;
         job.until_known(announced.cache, &hash).await;
         until("the holder and the job know each other", || {
-            !job.cluster().finder.holders(&announced.nar).is_empty()
-                && office.cluster().view.is_temporary(job.id())
+            !job.cluster()
+                .member
+                .finder
+                .holders(&announced.nar)
+                .is_empty()
+                && office.cluster().context.view.is_temporary(job.id())
         })
         .await;
         Self {
@@ -78,7 +82,7 @@ async fn a_job_is_no_member_and_its_builds_are_not_a_members_own() {
 
     job.until_signer(main).await;
     until("the job to know that it is one", || {
-        job.cluster().view.is_temporary(job.id())
+        job.cluster().context.view.is_temporary(job.id())
     })
     .await;
     let (of_job, _) = job.publish("main", 2, noise("app", 1000)).await;
@@ -89,7 +93,7 @@ async fn a_job_is_no_member_and_its_builds_are_not_a_members_own() {
     job.post("/cluster/leave", json!({})).await;
     let cluster = office.cluster();
     let cache = office.services.local.caches.find_shared(&main).unwrap();
-    let copies = SoleCopyFinder::for_own_builds(&cluster.parts.promises, cache);
+    let copies = SoleCopyFinder::for_own_builds(&cluster.context, cache);
     until("the job's copy to be gone", || copies.is_only_here(of_job)).await;
     let own = copies.sample_only_here(&[hash, of_job]).paths;
     let own: Vec<_> = own.iter().map(|(version, _)| version.hash).collect();
@@ -118,11 +122,17 @@ async fn a_job_keeps_no_copy_of_what_it_serves() {
 async fn a_job_stores_a_nar_on_request_although_a_client_began_its_download() {
     let site = CiJobFixture::new().await;
     let cluster = site.job.cluster();
-    let paths = cluster.paths();
-    let record = Arc::new(cluster.view.path(site.announced.cache, &site.hash).unwrap());
+    let paths = &cluster.sources.paths;
+    let record = Arc::new(
+        cluster
+            .context
+            .view
+            .path(site.announced.cache, &site.hash)
+            .unwrap(),
+    );
     let nar = paths.nar_for_copy(&site.job.cache("main"), Arc::clone(&record));
-    let client = paths
-        .downloads
+    let downloads = &site.job.services.resolver.downloads;
+    let client = downloads
         .start_spooled(nar, DownloadPurpose::Client)
         .unwrap();
     client.until_verified().await.unwrap();
@@ -162,10 +172,10 @@ async fn a_job_pushes_a_path_that_is_on_a_laptop_but_not_on_the_server() {
     site.office.admit(&server, "*", &["main"]).await;
     let cluster = site.job.cluster();
     until("the job knows the server and the holder", || {
-        let members = cluster.parts.promises.cache_members(announced.cache);
+        let members = cluster.context.cache_members(announced.cache);
         members.servers() == [server.id()]
             && members.is_available(server.id())
-            && !cluster.finder.holders(&announced.nar).is_empty()
+            && !cluster.member.finder.holders(&announced.nar).is_empty()
     })
     .await;
     assert!(is_missing(&site.job, large, announced.nar).await);
@@ -212,11 +222,11 @@ async fn a_pinned_path_of_another_cache_is_no_garbage_of_a_job() {
     job.until_known(office.cache_id("main"), &hash).await;
     let cluster = job.cluster();
     until("the pin has arrived", || {
-        !cluster.view.directory().pins(pr).is_empty()
+        !cluster.context.view.directory().pins(pr).is_empty()
     })
     .await;
 
-    let evicted_bytes = cluster.parts.planner.blocking(evict_pulled).await;
+    let evicted_bytes = cluster.member.blocking(evict_pulled).await;
     assert_eq!(evicted_bytes.unwrap(), 0);
     assert!(job.row("pr", &hash).is_some());
 }
@@ -240,7 +250,7 @@ async fn a_member_takes_a_path_from_a_job_just_after_another_holder_has_failed()
     job.until_signer(main).await;
     job.publish("main", 2, noise("app", 1000)).await;
     until("the job is a holder", || {
-        office.cluster().finder.holders(&announced.nar) == [job.id()]
+        office.cluster().member.finder.holders(&announced.nar) == [job.id()]
     })
     .await;
     assert_eq!(

@@ -65,7 +65,7 @@ impl TestMember {
 async fn unannounced_paths_are_pruned_unless_pinned() {
     let (one, two, id) = pair().await;
     let (hash, _) = two.publish("main", 1, noise("announced", 1000)).await;
-    let is_announced = |hash| one.cluster().view.is_announced(id, &hash);
+    let is_announced = |hash| one.cluster().context.view.is_announced(id, &hash);
     until("the other path is announced", || is_announced(hash)).await;
     let row = two.row("main", &hash).unwrap();
     let [pinned, unpinned] = [8, 9].map(|byte| StorePathHash::from_bytes([byte; 20]));
@@ -86,8 +86,8 @@ async fn unannounced_paths_are_pruned_unless_pinned() {
             published: false,
         };
         let shared = SharedCache::from_cache(&cache).unwrap();
-        cluster.parts.retention.pin(&shared, &pin, None).unwrap();
-        cluster.parts.planner.sweep(SweepDepth::Records).unwrap();
+        cluster.member.retention.pin(&shared, &pin, None).unwrap();
+        cluster.member.planner.sweep(SweepDepth::Records).unwrap();
     })
     .await;
     assert!(two.is_here("main", &pinned) && !two.is_here("main", &unpinned));
@@ -129,7 +129,7 @@ async fn references_are_kept_until_the_setting_is_disabled() {
         })
         .await;
         let is_needed = two.run_blocking(move |services| {
-            let retention = &services.cluster.get().unwrap().parts.retention;
+            let retention = &services.cluster.get().unwrap().member.retention;
             retention.invalidate_path_sets();
             let cache = services.local.caches.find_shared(&id).unwrap();
             let needed = retention.is_needed_here(&cache, &leaf, RetentionReason::Use);
@@ -148,11 +148,11 @@ async fn a_read_of_an_evicted_copy_is_announced() {
     two.until_known(id, &hash).await;
     one.set_period(100 * HOUR).await;
     // As if it had been pushed long ago.
-    let mut record = one.cluster().view.path(id, &hash).unwrap();
+    let mut record = one.cluster().context.view.path(id, &hash).unwrap();
     record.used_at = UnixTime(1000);
     one.append(vec![Record::Path(record)]).await;
     until("both know that", || {
-        let known = two.cluster().view.path(id, &hash);
+        let known = two.cluster().context.view.path(id, &hash);
         let cache = two.shared(&id).unwrap();
         known.is_some_and(|record| record.used_at == UnixTime(1000))
             && cache.settings.retention_period == Some(100 * HOUR)
@@ -164,21 +164,21 @@ async fn a_read_of_an_evicted_copy_is_announced() {
     two.store_copy("main", 1, contents).await;
     two.run_blocking(move |services| {
         // Evict the copy before the read is announced.
-        cluster.parts.retention.save_use(&cache.name, &hash);
+        cluster.member.retention.save_use(&cache.name, &hash);
         services.local.store.remove(&cache.name, &[hash]).unwrap();
-        assert_eq!(cluster.view.touched_at(id, &hash), UnixTime(0));
+        assert_eq!(cluster.context.view.touched_at(id, &hash), UnixTime(0));
         cluster
-            .parts
+            .member
             .retention
             .announce_touches(|_, _| true)
             .unwrap();
     })
     .await;
     until("the other knows that it was read", || {
-        one.cluster().view.touched_at(id, &hash).0 > read_at
+        one.cluster().context.view.touched_at(id, &hash).0 > read_at
     })
     .await;
-    let evicted = two.cluster().parts.retention.unstored_uses.lock().len();
+    let evicted = two.cluster().member.retention.unstored_uses.lock().len();
     assert_eq!(evicted, 0);
 }
 
@@ -213,7 +213,7 @@ async fn the_longest_period_there_is_keeps_everything() {
     let (one, _two, id) = pair().await;
     let (hash, _) = one.publish("main", 1, noise("kept", 1000)).await;
     until("it is announced", || {
-        one.cluster().view.is_announced(id, &hash)
+        one.cluster().context.view.is_announced(id, &hash)
     })
     .await;
     one.set_period(u64::MAX).await;

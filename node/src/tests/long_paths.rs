@@ -88,7 +88,12 @@ async fn a_long_path_is_restored_from_the_bucket() {
     let (hash, announced) = keeper.member.publish_referring("main", 1_500).await;
     keeper.until_durable_in("main", hash).await;
     let (rebuilt, _) = keeper.lose_all_nodes().rebuild().await;
-    let record = rebuilt.member.cluster().view.path(announced.cache, &hash);
+    let record = rebuilt
+        .member
+        .cluster()
+        .context
+        .view
+        .path(announced.cache, &hash);
     assert!(record.unwrap().info.references == references(1_500));
     fetch(&rebuilt.member, &announced).await.unwrap();
 }

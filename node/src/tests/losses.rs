@@ -11,8 +11,8 @@ use crate::tests::world::{noise, until};
 async fn count(member: &TestMember) -> u64 {
     let cluster = member.cluster();
     let counted = member.run_blocking(move |_| {
-        count_lost(&cluster.parts.promises);
-        lost_paths(&cluster.parts.promises).count
+        count_lost(&cluster.member);
+        lost_paths(&cluster.member).count
     });
     counted.await
 }

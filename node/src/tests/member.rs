@@ -99,6 +99,7 @@ impl TestMember {
         other.post("/cluster/join", ticket).await;
         let is_known = || {
             self.cluster()
+                .context
                 .view
                 .member(other.cluster().context.me)
                 .is_some()
@@ -132,7 +133,7 @@ impl TestMember {
     }
 
     pub(super) async fn until_known(&self, cache: CacheId, hash: &StorePathHash) {
-        let is_known = || self.cluster().view.path(cache, hash).is_some();
+        let is_known = || self.cluster().context.view.path(cache, hash).is_some();
         until("the path is known", is_known).await;
     }
 
@@ -152,13 +153,18 @@ impl TestMember {
     /// Has the logs refuse the segments of other members, as on a full disk, or take them again.
     pub(super) fn set_disk_full(&self, is_full: bool) {
         let cluster = self.cluster();
-        let mut replica = cluster.view.replica();
+        let mut replica = cluster.context.view.replica();
         replica.log_mut().disk.reserve.free_min = if is_full { u64::MAX } else { 0 };
     }
 
     /// Whether `status` says that this worker fails.
     pub(super) fn is_failing(&self, worker: &str) -> bool {
-        self.cluster().tasks.failures.list().contains_key(worker)
+        self.cluster()
+            .context
+            .tasks
+            .failures
+            .list()
+            .contains_key(worker)
     }
 
     /// Asks this member to keep a path, until it has decided.
@@ -173,7 +179,7 @@ impl TestMember {
         let request = KeepPathsRequest {
             cache,
             versions: vec![PathVersion::of(
-                &cluster.view.path(cache, &hash).unwrap().info,
+                &cluster.context.view.path(cache, &hash).unwrap().info,
             )],
             is_handover: false,
             frontiers: Vec::new(),
@@ -196,7 +202,7 @@ impl TestMember {
 
     pub(super) async fn append(&self, records: Vec<Record>) {
         let cluster = self.cluster();
-        self.run_blocking(move |_| cluster.parts.writer.append(records).detach())
+        self.run_blocking(move |_| cluster.context.log.append(records).detach())
             .await;
     }
 
@@ -221,7 +227,7 @@ impl TestMember {
         let cluster = self.cluster();
         let id = self.cache_id(cache);
         self.publish_by(cache, number, contents, move |services, cache, info| {
-            let record = cluster.view.path(id, info.path.hash()).unwrap();
+            let record = cluster.context.view.path(id, info.path.hash()).unwrap();
             assert!(
                 services
                     .local
@@ -307,15 +313,19 @@ impl TestMember {
         deadline: Instant,
     ) -> bool {
         let cluster = self.cluster();
-        let before = cluster.exchange.traffic().total().received;
+        let before = cluster.context.exchange.traffic().total().received;
         let local = &self.services.local;
         let holders = Arc::new(SingleHolder(other.cluster().context.me));
-        let (fetcher, _progress) =
-            TestFetcher::new(&local.store, local.data.root(), &cluster.exchange, holders);
+        let (fetcher, _progress) = TestFetcher::new(
+            &local.store,
+            local.data.root(),
+            &cluster.context.exchange,
+            holders,
+        );
         let handle = fetcher.download(announced, DownloadPurpose::Client);
         let fetched = wait_for_sources(&handle, deadline).await.is_ok()
             && handle.until_stored().await.is_ok();
-        let received = cluster.exchange.traffic().total().received - before;
+        let received = cluster.context.exchange.traffic().total().received - before;
         assert_eq!(received > 0, fetched, "{received} bytes");
         assert_eq!(handle.chunk_map().is_some(), fetched);
         fetcher.downloads.shutdown().await;

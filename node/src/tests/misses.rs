@@ -39,7 +39,12 @@ async fn publish_for(holder: &TestMember, laptop: &TestMember) -> StorePathHash 
     let (hash, announced) = holder.publish("main", 1, noise("tool", 10_000)).await;
     laptop.until_known(announced.cache, &hash).await;
     until("the holder is known", || {
-        !laptop.cluster().finder.holders(&announced.nar).is_empty()
+        !laptop
+            .cluster()
+            .member
+            .finder
+            .holders(&announced.nar)
+            .is_empty()
     })
     .await;
     assert_eq!(miss(laptop, hash).await, None);

@@ -48,7 +48,7 @@ impl TestMember {
     }
 
     fn sees_path(&self, id: CacheId, hash: &StorePathHash) -> bool {
-        self.cluster().view.path(id, hash).is_some()
+        self.cluster().context.view.path(id, hash).is_some()
     }
 
     async fn may_sign(&self, id: CacheId) {
@@ -193,12 +193,12 @@ async fn a_rejoining_node_keeps_its_caches() {
                 late.is_none_or(|late| one.sees_path(id, &late))
             })
             .await;
-            let owns = two.cluster().parts.configs.is_owner(&id).unwrap();
+            let owns = two.cluster().member.configs.is_owner(&id).unwrap();
             assert_eq!(owns, has_key);
             two.may_sign(id).await;
             until("nothing is left to compare", || {
                 let cache = two.services.local.caches.find(name).unwrap();
-                cache.settings.left.is_none() && two.cluster().parts.announcer.count_pending() == 0
+                cache.settings.left.is_none() && two.cluster().member.announcer.count_pending() == 0
             })
             .await;
         }
@@ -239,7 +239,7 @@ async fn a_cache_made_private_before_rejoining_stays_local() {
     let (open, _) = two.publish("main", 2, noise("open", 1000)).await;
     let main = two.cache_id("main");
     until("it is known", || one.sees_path(main, &open)).await;
-    assert!(!one.cluster().view.is_announced(id, &secret));
+    assert!(!one.cluster().context.view.is_announced(id, &secret));
     // A second return changes nothing more.
     let names = two.names();
     two.post("/cluster/leave", json!({})).await;
@@ -277,7 +277,7 @@ async fn a_node_returns_under_its_id_only_if_its_log_stays() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_returning_node_changes_no_private_cache_before_it_has_the_key() {
     let ([founder, reader, other], _) = founder_reader_outsider().await;
-    let has_records = || other.cluster().view.count_unopened_caches() == 1;
+    let has_records = || other.cluster().context.view.count_unopened_caches() == 1;
     until("the other member has the cache's records", has_records).await;
     let terms = json!({
         "role": "member", "read": ["*"], "write": ["*"], "expires_seconds": 600, "uses": null,

@@ -13,7 +13,7 @@ use crate::tests::world::until;
 /// Makes `member` write an outdated heartbeat, and waits until the gate of `admin` knows.
 async fn make_outdated(member: &TestMember, admin: &TestMember) {
     let cluster = admin.cluster();
-    let last = || cluster.view.directory().presence(member.id());
+    let last = || cluster.context.view.directory().presence(member.id());
     until("the first heartbeat has arrived", || last().is_some()).await;
     let outdated = MemberPresence {
         abilities: MemberAbilities::default(),
@@ -21,7 +21,12 @@ async fn make_outdated(member: &TestMember, admin: &TestMember) {
     };
     member.append(vec![Record::Presence(outdated)]).await;
     until("the member is outdated", || {
-        cluster.members.view().outdated.contains(&member.id())
+        cluster
+            .context
+            .members
+            .view()
+            .outdated
+            .contains(&member.id())
     })
     .await;
 }
@@ -39,7 +44,7 @@ async fn status_names_an_outdated_member() {
     make_outdated(&member, &admin).await;
     let problem = upgrade_problem(&admin).await.unwrap();
     assert_eq!(problem.severity, Severity::Error);
-    assert_eq!(problem.detail, admin.cluster().name_of(member.id()));
+    assert_eq!(problem.detail, admin.cluster().member.name_of(member.id()));
 }
 
 #[tokio::test(flavor = "multi_thread")]

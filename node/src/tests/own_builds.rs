@@ -95,8 +95,8 @@ async fn office(settings: &[(&'static str, &str)]) -> [TestMember; 3] {
     let cluster = laptop.cluster();
     until("the server to be known", || {
         // A connection reports the name at once, but only the saved label outlasts the server.
-        let saved = cluster.names.label(&server.id(), None);
-        cluster.view.copy_policy(server.id()) == CopyPolicy::All
+        let saved = cluster.member.names.label(&server.id(), None);
+        cluster.context.view.copy_policy(server.id()) == CopyPolicy::All
             && saved.name.as_deref() == Some("nas")
     })
     .await;
@@ -130,7 +130,7 @@ async fn until_server_is(
 #[tokio::test(flavor = "multi_thread")]
 async fn a_colleagues_copy_does_not_end_the_wait_for_a_server_that_is_copying() {
     let [laptop, colleague, server] = office(&[]).await;
-    let paths = Arc::clone(server.cluster().paths());
+    let paths = Arc::clone(&server.cluster().sources.paths);
     let slots = paths.copy_permits.available_permits() as u32;
     let busy = paths.copy_permits.acquire_many(slots).await.unwrap();
     colleague.until_signer(laptop.cache_id("main")).await;

@@ -148,10 +148,16 @@ async fn a_full_node_passes_nars_from_peers_through() {
     one.admit(&two, "*", &[]).await;
     let (hash, announced) = one.publish("main", 1, noise("room", 3 << 20)).await;
     two.until_known(announced.cache, &hash).await;
-    let record = Arc::new(two.cluster().view.path(announced.cache, &hash).unwrap());
-    let paths = Arc::clone(two.cluster().paths());
-    let spec = paths.nar_for_copy(&two.cache("main"), record).spec();
-    assert!(!paths.downloads.can_keep(&spec).await);
+    let record = Arc::new(
+        two.cluster()
+            .context
+            .view
+            .path(announced.cache, &hash)
+            .unwrap(),
+    );
+    let paths = Arc::clone(&two.cluster().sources.paths);
+    let nar = paths.nar_for_copy(&two.cache("main"), record);
+    assert!(!paths.can_keep(&*nar).await);
     assert_eq!(two.get_narinfo(hash).await.status(), StatusCode::OK);
     for (suffix, len) in [
         (NarSuffix::Zstd, announced.file.1),
@@ -175,16 +181,19 @@ async fn a_busy_node_lets_a_client_wait_and_never_returns_404() {
     holder.admit(&busy, "*", &[]).await;
     let (hash, announced) = holder.publish("main", 1, noise("busy", 5 << 20)).await;
     busy.until_known(announced.cache, &hash).await;
-    let record = Arc::new(busy.cluster().view.path(announced.cache, &hash).unwrap());
-    let paths = Arc::clone(busy.cluster().paths());
+    let record = Arc::new(
+        busy.cluster()
+            .context
+            .view
+            .path(announced.cache, &hash)
+            .unwrap(),
+    );
+    let paths = Arc::clone(&busy.cluster().sources.paths);
     let spec = paths.nar_for_copy(&busy.cache("main"), record).spec();
+    let downloads = &busy.services.resolver.downloads;
     let mut slow = Vec::new();
-    while let Some(handle) = unconstrained(
-        paths
-            .downloads
-            .start_pass_through(Arc::new(StalledNar(spec))),
-    )
-    .now_or_never()
+    while let Some(handle) =
+        unconstrained(downloads.start_pass_through(Arc::new(StalledNar(spec)))).now_or_never()
     {
         slow.push(handle.unwrap());
     }

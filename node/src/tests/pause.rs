@@ -23,22 +23,34 @@ async fn a_paused_member_serves_only_what_no_other_has() {
         .await;
     let paused = laptop.cluster().context.me;
     let cluster = reader.cluster();
-    until("the pause is known", || cluster.view.is_paused(paused)).await;
+    until("the pause is known", || {
+        cluster.context.view.is_paused(paused)
+    })
+    .await;
 
     for (nar, holders) in [(common, 2), (sole, 1)] {
         until("the holders are known", || {
-            cluster.finder.holders(&nar.nar).len() == holders
+            cluster.member.finder.holders(&nar.nar).len() == holders
         })
         .await;
-        let download = TestFetcher::of(&cluster).download(&nar, DownloadPurpose::Client);
+        let download = TestFetcher::of(&reader.services).download(&nar, DownloadPurpose::Client);
         download.until_verified().await.unwrap();
         assert_eq!(
-            cluster.exchange.traffic().for_peer(&paused).received > 0,
+            cluster
+                .context
+                .exchange
+                .traffic()
+                .for_peer(&paused)
+                .received
+                > 0,
             holders == 1
         );
     }
     laptop.post("/nix-store", json!("resume")).await;
-    until("the pause is over", || !cluster.view.is_paused(paused)).await;
+    until("the pause is over", || {
+        !cluster.context.view.is_paused(paused)
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -52,7 +64,7 @@ async fn a_paused_or_limited_member_is_spared_as_a_relay_unless_it_was_made_one(
     ] {
         let member = TestMember::with(&settings).await;
         member.post("/cluster/init", json!({})).await;
-        let view = member.cluster().view.clone();
+        let view = member.cluster().context.view.clone();
         let is_announced = || {
             view.directory().presence(view.me).is_some_and(|presence| {
                 (presence.is_paused, presence.is_spared_as_relay) == expected

@@ -56,7 +56,7 @@ async fn private_paths_look_absent_to_outsiders() {
         outsider.send_query(&founder, paths(present)).await,
         of_no_cache
     );
-    let known = outsider.cluster().view.caches();
+    let known = outsider.cluster().context.view.caches();
     assert!(known.iter().all(|(id, ..)| *id != cache));
 }
 
@@ -105,7 +105,7 @@ async fn only_readers_are_queried_for_a_private_path() {
     let main = reader.cache_id("main");
     let cluster = reader.cluster();
     until("the reader knows the path", || {
-        cluster.view.is_announced(vault, &secret)
+        cluster.context.view.is_announced(vault, &secret)
     })
     .await;
     let nowhere = StorePathHash::from_bytes([9; 20]);

@@ -64,7 +64,7 @@ impl TestMember {
         let cluster = self.cluster();
         let peer = peer.node();
         let object = announced.object();
-        let access = spawn_blocking(move || cluster.paths().provenance.access(peer, &object));
+        let access = spawn_blocking(move || cluster.member.provenance.access(peer, &object));
         access.await.unwrap()
     }
 
@@ -72,7 +72,7 @@ impl TestMember {
     async fn may_reuse(&self, announced: &AnnouncedNar) -> bool {
         let cluster = self.cluster();
         let announced = announced.clone();
-        let may_reuse = spawn_blocking(move || cluster.paths().provenance.may_reuse(&announced));
+        let may_reuse = spawn_blocking(move || cluster.member.provenance.may_reuse(&announced));
         may_reuse.await.unwrap()
     }
 
@@ -85,7 +85,7 @@ impl TestMember {
     async fn keep(&self, pusher: &Self, cache: CacheId, hash: StorePathHash) {
         let cluster = self.cluster();
         until("its own log to name it", || {
-            cluster.view.member(cluster.context.me).is_some()
+            cluster.context.view.member(cluster.context.me).is_some()
         })
         .await;
         assert_eq!(
@@ -126,9 +126,9 @@ async fn a_forged_record_opens_no_private_nar() {
         assert!(outsider.is_refused(victim, &lie).await, "while it tries");
         let response = victim.get_nar("den", &lie).await;
         assert_eq!(response.status(), StatusCode::NOT_FOUND);
-        let cluster = victim.cluster();
+        let downloads = &victim.services.resolver.downloads;
         until("the fetch has ended", || {
-            cluster.paths().downloads.stats(Origin::Peer).running == 0
+            downloads.stats(Origin::Peer).running == 0
         })
         .await;
         assert!(!victim.has_path(den, &forged));
@@ -170,6 +170,7 @@ async fn supplying_the_bytes_allows_a_nar_in_another_cache() {
     founder.keep(&outsider, den, path).await;
     let traffic = founder
         .cluster()
+        .context
         .exchange
         .traffic()
         .for_peer(&outsider.node());

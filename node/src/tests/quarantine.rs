@@ -31,7 +31,7 @@ async fn a_clean_build_does_not_lift_the_quarantine_of_the_bad_one_on_any_member
     let (hash, bad, clean) = rebuild(&admin).await;
     for member in [&admin, &member] {
         until("the clean build is known", || {
-            let record = member.cluster().view.path(id, &hash);
+            let record = member.cluster().context.view.path(id, &hash);
             record.is_some_and(|record| record.info.nar_hash == clean.nar)
         })
         .await;

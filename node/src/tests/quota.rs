@@ -33,7 +33,7 @@ async fn a_quota_is_the_nodes_own_and_bounds_no_copies() {
     let (hash, _) = one.publish("main", 1, noise("copied", 10_000)).await;
     two.until_known(id, &hash).await;
     two.store_copy("main", 1, noise("copied", 10_000)).await;
-    let record = two.cluster().view.path(id, &hash).unwrap().info;
+    let record = two.cluster().context.view.path(id, &hash).unwrap().info;
     let contents = noise("pushed", 1000);
     two.publish_by("main", 2, contents, move |services, cache, info| {
         let publisher = &services.local.publisher;

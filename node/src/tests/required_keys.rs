@@ -59,7 +59,7 @@ impl TestMember {
         let id = self.cache_id("main");
         let cluster = self.cluster();
         self.run_blocking(move |_| {
-            let commit = cluster.parts.configs.announce_change(id, None, |config| {
+            let commit = cluster.member.configs.announce_change(id, None, |config| {
                 config.priority = priority;
                 config.required = None;
             });

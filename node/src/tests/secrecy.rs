@@ -522,6 +522,7 @@ async fn every_query_gets_the_same_reply_with_and_without_private_data() {
     let may_read = || {
         founder
             .cluster()
+            .context
             .view
             .may_read(outsider.cluster().context.me, main)
     };

@@ -98,7 +98,7 @@ async fn a_push_ends_although_its_nars_queue_behind_the_upload_limit() {
         assert!(publication.results().await.iter().all(Result::is_ok));
         assert!(signer.row("main", &hash).is_some());
     }
-    let sent = reader.cluster().exchange.traffic().total().sent;
+    let sent = reader.cluster().context.exchange.traffic().total().sent;
     assert!(sent < 4 * 350_000, "{sent} bytes: replies were sent twice");
 }
 
@@ -111,7 +111,7 @@ async fn a_signer_that_takes_no_copies_keeps_a_path_only_until_a_writer_has_it()
     publication.results().await.remove(0).unwrap();
     let laptop = laptop.restart().await;
     until("both are promised", || {
-        laptop.cluster().parts.promises.count_promises() == 2
+        laptop.cluster().member.promises.count_promises() == 2
     })
     .await;
 
@@ -122,12 +122,12 @@ async fn a_signer_that_takes_no_copies_keeps_a_path_only_until_a_writer_has_it()
     assert!(
         server
             .cluster()
-            .parts
+            .member
             .promises
             .is_promised(server.cache_id("main"), &row)
     );
     assert!(laptop.row("main", &own).is_some());
-    assert_eq!(laptop.cluster().parts.promises.count_promises(), 1);
+    assert_eq!(laptop.cluster().member.promises.count_promises(), 1);
 
     let server = server.stop().await;
     until("the reader is back", || {
@@ -164,7 +164,10 @@ async fn a_member_that_takes_no_copies_is_the_last_choice_as_a_signer() {
     let (hash, publication) = push(&reader, &caller).await;
     publication.results().await.remove(0).unwrap();
     reader.until_known(id, &hash).await;
-    assert_eq!(reader.cluster().view.dots(id, &hash)[0].node, server.id());
+    assert_eq!(
+        reader.cluster().context.view.dots(id, &hash)[0].node,
+        server.id()
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -194,7 +197,10 @@ async fn a_reader_gets_no_signature_without_a_token() {
     let cache = main.settings.shared_as.unwrap();
     let from = reader.cluster().context.me;
     let cluster = signer.cluster();
-    until("the reader is known", || cluster.view.may_read(from, cache)).await;
+    until("the reader is known", || {
+        cluster.context.view.may_read(from, cache)
+    })
+    .await;
     let request = SignRequest {
         cache,
         token: "".into(),
@@ -234,7 +240,12 @@ async fn the_original_signer_may_be_offline_after_rotation() {
     let (hash, announced) = signer.publish("main", 1, noise("c11", 50_000)).await;
     reader.until_known(announced.cache, &hash).await;
     // The record without re-signing.
-    let old = reader.cluster().view.path(announced.cache, &hash).unwrap();
+    let old = reader
+        .cluster()
+        .context
+        .view
+        .path(announced.cache, &hash)
+        .unwrap();
     assert_eq!(old.info.signatures.len(), 1);
     let services = Arc::clone(&signer.services);
     let main: CacheName = "main".parse().unwrap();
@@ -287,7 +298,7 @@ async fn a_key_that_is_retired_during_a_scan_does_not_sign() {
     let (hash, announced) = signer.publish("main", 1, noise("c11", 1000)).await;
     signer.until_known(announced.cache, &hash).await;
     let scan = signer.run_blocking(move |services| {
-        let parts = services.jobs.cluster.get().unwrap();
+        let member = services.jobs.cluster.get().unwrap();
         let caches = &services.local.caches;
         let main = "main".parse().unwrap();
         let rotate = |name: &str, seed, old_until| {
@@ -295,13 +306,13 @@ async fn a_key_that_is_retired_during_a_scan_does_not_sign() {
             caches.replace_key(&main, Some(secret), old_until).unwrap()
         };
         // The cluster does not know these keys, so an adoption would take them away.
-        parts.parts.applier.with_adoption_paused(|| {
+        member.applier.with_adoption_paused(|| {
             rotate("retired", 2, None);
             let at_start = rotate("newest", 3, Some(u64::from(u32::MAX)));
             caches.retire_keys(&main, u64::MAX).unwrap();
             let mut position = ResignScan::new(at_start.public_key().unwrap());
             sign_page(
-                &parts,
+                &member,
                 &SharedCache::from_cache(&at_start).unwrap(),
                 &mut position,
             )
@@ -371,19 +382,19 @@ async fn a_retired_key_that_an_older_version_imports_is_taken_out_again() {
         view.public_key == second.to_string() && view.old_public_keys.is_empty()
     };
     until("the member follows", || has_only_second(&member)).await;
-    let version = founder.cluster().view.cache(id).unwrap().version;
+    let version = founder.cluster().context.view.cache(id).unwrap().version;
 
     // An older version makes this change without a check.
     let cluster = founder.cluster();
     let import = move |_: &Services| {
-        let applier = &cluster.parts.applier;
+        let applier = &cluster.member.applier;
         let rotate = |config: &mut CacheConfig| config.rotate_key(first.public(), None);
         applier.change_cache(id, Some(&first), rotate).unwrap();
     };
     founder.run_blocking(import).await;
     for node in [&founder, &member] {
         until("the key is out of the logs", || {
-            let config = node.cluster().view.cache(id).unwrap();
+            let config = node.cluster().context.view.cache(id).unwrap();
             config.version > version && config.public_keys == [second.clone()]
         })
         .await;
@@ -409,7 +420,10 @@ async fn a_member_that_joins_later_refuses_an_ended_key_for_any_cache() {
     founder.run_blocking(destroy).await.unwrap();
 
     founder.admit(&late, "*", &["*"]).await;
-    until("the logs have arrived", || late.cluster().view.is_gone(id)).await;
+    until("the logs have arrived", || {
+        late.cluster().context.view.is_gone(id)
+    })
+    .await;
     let create = json!({ "name": "new", "key": { "secret_key": first.to_text() } });
     let refusal = late.try_post("/caches", create).await.unwrap_err();
     assert!(refusal.contains("has ended in cache gone"), "{refusal}");

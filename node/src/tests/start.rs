@@ -20,7 +20,7 @@ async fn a_path_of_the_cluster_is_found_from_the_first_request_on() {
     one.admit(&two, "*", &[]).await;
     let (hash, _) = one.publish("main", 1, noise("start", 50_000)).await;
     until("it remembers where the other one is", || {
-        !two.cluster().members.files.peers().is_empty()
+        !two.cluster().context.members.files.peers().is_empty()
     })
     .await;
     let two = two.restart().await;

@@ -32,8 +32,8 @@ impl TestMember {
             services.tokens.revoke(&subject, unix_now()).unwrap();
             let cluster = services.cluster.get().unwrap();
             cluster
-                .parts
-                .member_records
+                .member
+                .records
                 .announce_revoked_tokens(&services.tokens)
                 .detach();
         };

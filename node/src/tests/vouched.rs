@@ -19,11 +19,11 @@ use crate::tests::world::{noise, path_info, until};
 async fn record(member: &TestMember, hash: StorePathHash) -> PathRecord {
     let id = member.cache_id("main");
     member.until_known(id, &hash).await;
-    member.cluster().view.path(id, &hash).unwrap()
+    member.cluster().context.view.path(id, &hash).unwrap()
 }
 
 fn is_vouched_for(member: &TestMember, record: &PathRecord) -> bool {
-    member.cluster().paths().provenance.is_vouched_for(record)
+    member.cluster().member.provenance.is_vouched_for(record)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -51,7 +51,7 @@ async fn a_writers_wrong_manifest_reaches_the_client_and_not_the_store() {
         downloads.stats(Origin::Peer).running == 0
     })
     .await;
-    assert!(!member.cluster().paths().copy(record.into()).await);
+    assert!(!member.cluster().sources.paths.copy(record.into()).await);
     assert!(member.services.local.store.nar(&nar).unwrap().is_none());
     assert!(member.row("main", &hash).is_none());
 }
@@ -75,7 +75,7 @@ async fn only_the_first_hand_manifest_of_a_current_writer_is_vouched_for() {
         .post(&format!("/peers/{}/revoke", writer.id()), json!({}))
         .await;
     until("the revocation counts", || {
-        admin.cluster().view.is_revoked(writer.id())
+        admin.cluster().context.view.is_revoked(writer.id())
     })
     .await;
     assert!(!is_vouched_for(&admin, &pushed));

@@ -47,7 +47,7 @@ use crate::local_node::delta_base::{BaseError, DeltaBase};
 use crate::metrics::Origin;
 use crate::serve_peers::chunks::{ChunkServerHandle, ChunkServerParts};
 use crate::serve_peers::deltas::DeltaEncoder;
-use crate::service::cluster::Cluster;
+use crate::service::Services;
 
 pub(super) const CLUSTER: ClusterId = ClusterId::from_bytes([7; 16]);
 
@@ -208,10 +208,11 @@ impl TestFetcher {
         (Self { downloads, chunks }, progress)
     }
 
-    pub(super) fn of(cluster: &Cluster) -> Self {
+    pub(super) fn of(services: &Services) -> Self {
+        let cluster = services.require_cluster().unwrap();
         Self {
-            downloads: Arc::clone(&cluster.paths().downloads),
-            chunks: Arc::clone(&cluster.paths().chunks),
+            downloads: Arc::clone(&services.resolver.downloads),
+            chunks: Arc::clone(&cluster.sources.paths.chunks),
         }
     }
 

@@ -12,12 +12,13 @@ use tokio::sync::Notify;
 
 use crate::cluster::caches::configs::CacheConfigWriter;
 use crate::cluster::caches::steps::{ApplyStep, ApplySteps};
-use crate::cluster::directory::view::DirectoryView;
-use crate::cluster::log_writer::{HasLogWriter, LogWriter};
-use crate::cluster::membership::members::MembershipState;
+use crate::cluster::context::ClusterContext;
+use crate::cluster::paths::announce::PathAnnouncer;
 use crate::cluster::paths::planner::PathPlanner;
+use crate::cluster::paths::promises::PromiseLedger;
+use crate::cluster::paths::retention::PathRetention;
 use crate::cluster::replica::change_error::LogChangeError;
-use crate::local_node::{LocalNode, retention_period};
+use crate::local_node::retention_period;
 
 mod adopt;
 mod keys;
@@ -29,12 +30,12 @@ pub(crate) mod step_runner;
 ///
 /// The event loop in `service/reactor.rs` calls it when the directory has changed. Commands and jobs call it to change
 /// a cache on all members. Each [`ApplyStep`] is idempotent, and a failed one is retried until it succeeds. The methods
-/// block, so async code calls them through [`HasLogWriter::blocking`].
+/// block, so async code calls them through `HasLogWriter::blocking`.
 pub(crate) struct DirectoryApplier {
-    local: Arc<LocalNode>,
-    view: DirectoryView,
-    members: Arc<MembershipState>,
-    writer: Arc<LogWriter>,
+    context: ClusterContext,
+    promises: Arc<PromiseLedger>,
+    announcer: Arc<PathAnnouncer>,
+    retention: Arc<PathRetention>,
     planner: Arc<PathPlanner>,
     configs: Arc<CacheConfigWriter>,
     /// Serializes updates of local caches from the directory, so that a stale update cannot undo a newer one.
@@ -50,12 +51,19 @@ pub(crate) struct DirectoryApplier {
 }
 
 impl DirectoryApplier {
-    pub(crate) fn new(configs: Arc<CacheConfigWriter>, planner: Arc<PathPlanner>) -> Self {
+    pub(crate) fn new(
+        context: ClusterContext,
+        promises: Arc<PromiseLedger>,
+        announcer: Arc<PathAnnouncer>,
+        retention: Arc<PathRetention>,
+        planner: Arc<PathPlanner>,
+        configs: Arc<CacheConfigWriter>,
+    ) -> Self {
         Self {
-            local: Arc::clone(&configs.local),
-            view: configs.view.clone(),
-            members: Arc::clone(&configs.members),
-            writer: Arc::clone(&configs.writer),
+            context,
+            promises,
+            announcer,
+            retention,
             planner,
             configs,
             adopting: Mutex::new(()),
@@ -76,7 +84,7 @@ impl DirectoryApplier {
     ) -> Result<(), LogChangeError> {
         let _editing = self.configs.editing.lock();
         // The record of the cache, or of an earlier change, may still be on its way to the log.
-        self.writer.barrier().wait()?;
+        self.context.log.barrier().wait()?;
         self.configs.announce_change(id, secret, change)?.wait()?;
         self.run_steps(&[ApplyStep::Caches, ApplyStep::SigningKeys])
     }
@@ -87,24 +95,19 @@ impl DirectoryApplier {
     pub(crate) fn announce_periods(&self) -> Result<(), LogChangeError> {
         // Without the lock, a period that is in the log but not yet saved locally would be mistaken for the default.
         let _editing = self.configs.editing.lock();
-        for cache in self.local.caches.shared() {
-            let period = retention_period(&self.local, &cache).map(|period| period.as_secs());
-            let logged = self.view.cache(cache.id);
+        for cache in self.context.local.caches.shared() {
+            let period =
+                retention_period(&self.context.local, &cache).map(|period| period.as_secs());
+            let logged = self.context.view.cache(cache.id);
             if logged.is_some_and(|config| config.retention != period)
                 && cache.settings.left.is_none()
                 && cache.settings.retention_period.is_none()
-                && self.writer.may_write(cache.id)
+                && self.context.log.may_write(cache.id)
                 && self.configs.is_owner(&cache.id)?
             {
                 self.change_cache(cache.id, None, |config| config.retention = period)?;
             }
         }
         Ok(())
-    }
-}
-
-impl HasLogWriter for DirectoryApplier {
-    fn writer(&self) -> &LogWriter {
-        &self.writer
     }
 }

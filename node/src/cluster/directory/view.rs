@@ -4,7 +4,7 @@
 //! not held during one.
 
 use std::ops::Deref;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use attic_p2p::buffered_log::MemoryFallbackLog;
 use attic_p2p::directory::Directory;
@@ -27,7 +27,7 @@ mod paths;
 mod removals;
 mod rights;
 
-/// A cloneable handle for querying the directory. Most cluster code reaches it through `ClusterContext::view`.
+/// A cloneable handle for querying the directory. Components reach it through `ClusterContext::view`.
 ///
 /// Its methods lock the replica as they go, so two calls may see different states. [`Self::read`] sees a single one.
 #[derive(Clone)]
@@ -35,8 +35,8 @@ pub(crate) struct DirectoryView {
     replica: Arc<Mutex<Replica<LogStorage>>>,
     /// This lock allows only one sync of the logs at a time.
     sync_lock: Arc<Mutex<()>>,
-    /// The cluster's S3 bucket. It is set only on a member that has access to the bucket.
-    pub(crate) bucket: Arc<OnceLock<Arc<SharedBucket>>>,
+    /// The cluster's S3 bucket. It is `None` on a member without access to it.
+    bucket: Option<Arc<SharedBucket>>,
     pub(crate) me: NodeId,
 }
 
@@ -55,12 +55,16 @@ impl Deref for DirectoryGuard<'_> {
 }
 
 impl DirectoryView {
-    pub(crate) fn new(replica: Replica<LogStorage>, me: NodeId) -> Self {
+    pub(crate) fn new(
+        replica: Replica<LogStorage>,
+        bucket: Option<Arc<SharedBucket>>,
+        me: NodeId,
+    ) -> Self {
         let replica = Arc::new(Mutex::new(replica));
         Self {
             replica,
             sync_lock: Arc::default(),
-            bucket: Arc::default(),
+            bucket,
             me,
         }
     }

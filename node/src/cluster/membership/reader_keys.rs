@@ -31,22 +31,38 @@ use crate::sys::random::random;
 
 /// The read keys of the private caches that this node may read.
 ///
-/// The `LogWriter` owns it and seals records with it. The `DirectoryApplier` installs granted keys, and the
-/// `CacheConfigWriter` creates grants. The replica gets the same keyring. All methods block.
+/// The `LogWriter` seals records with it. The `DirectoryApplier` installs granted keys, and the `CacheConfigWriter`
+/// creates grants. The replica gets the same keyring. All methods block.
 pub(crate) struct PrivateCacheKeys {
     /// This node's secret key, which decrypts the grants that are sealed to it.
     pub(crate) opening_key: OpeningKey,
-    pub(crate) view: DirectoryView,
-    pub(crate) members: Arc<MembershipState>,
+    view: DirectoryView,
+    members: Arc<MembershipState>,
     /// The write lock is held while a key is added, until the replica has the new keyring too.
     pub(crate) keyring: RwLock<Arc<Keyring>>,
     /// The recipients of grants since startup, by cache and epoch. The log may not have these grants yet.
-    pub(crate) given: Mutex<BTreeMap<(CacheId, u32), BTreeSet<NodeId>>>,
+    given: Mutex<BTreeMap<(CacheId, u32), BTreeSet<NodeId>>>,
     /// The caches whose newest key is not on disk yet.
-    pub(crate) unsaved: Mutex<BTreeSet<CacheId>>,
+    unsaved: Mutex<BTreeSet<CacheId>>,
 }
 
 impl PrivateCacheKeys {
+    pub(crate) fn new(
+        identity: &Identity,
+        view: DirectoryView,
+        members: Arc<MembershipState>,
+        keyring: Arc<Keyring>,
+    ) -> Self {
+        Self {
+            opening_key: OpeningKey::from_identity(identity),
+            view,
+            members,
+            keyring: RwLock::new(keyring),
+            given: Mutex::default(),
+            unsaved: Mutex::default(),
+        }
+    }
+
     pub(crate) fn has_key_for(&self, cache: CacheId) -> bool {
         self.keyring.read().newest(cache).is_some()
     }

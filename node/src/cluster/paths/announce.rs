@@ -29,14 +29,13 @@ use tokio::sync::Notify;
 
 use crate::caches::SharedCache;
 use crate::caches::announce::{ANNOUNCE_BATCH_LEN, AnnounceCause};
-use crate::cluster::directory::view::{DirectoryView, PathKey};
-use crate::cluster::log_writer::{HasLogWriter, LogWriter};
-use crate::cluster::membership::members::{MembershipState, now};
+use crate::cluster::context::ClusterContext;
+use crate::cluster::directory::view::PathKey;
+use crate::cluster::membership::members::now;
 use crate::cluster::paths::outbox::{Outbox, OutboxEntries};
 use crate::cluster::paths::promises::PromiseLedger;
 use crate::cluster::provenance::is_upstream;
 use crate::cluster::replica::change_error::LogChangeError;
-use crate::local_node::LocalNode;
 use crate::sys::log::chain;
 
 pub(crate) mod paged;
@@ -47,11 +46,8 @@ mod stored_nars;
 /// Writes this node's path records. Caches call it for each push, the `PathPlanner` calls it to repeat or delete paths,
 /// and a background job retries what is left in the outbox. The methods block, so call them on the blocking pool.
 pub(crate) struct PathAnnouncer {
-    local: Arc<LocalNode>,
-    view: DirectoryView,
-    members: Arc<MembershipState>,
-    pub(crate) writer: Arc<LogWriter>,
-    pub(crate) promises: Arc<PromiseLedger>,
+    context: ClusterContext,
+    promises: Arc<PromiseLedger>,
     /// This lock is held while the outbox file is synced.
     outbox: Mutex<Outbox>,
     /// The outbox's entries, which can be read without waiting for that lock.
@@ -68,15 +64,12 @@ pub(crate) struct PathAnnouncer {
 
 impl PathAnnouncer {
     pub(crate) fn new(
+        context: ClusterContext,
         outbox: Outbox,
-        members: Arc<MembershipState>,
         promises: Arc<PromiseLedger>,
     ) -> Self {
         Self {
-            local: Arc::clone(&promises.context.local),
-            view: promises.context.view.clone(),
-            writer: Arc::clone(&promises.writer),
-            members,
+            context,
             promises,
             pending: Arc::clone(&outbox.entries),
             outbox: Mutex::new(outbox),
@@ -103,7 +96,7 @@ impl PathAnnouncer {
             }
         }
         // Only a record after the log's current end will clear the entries, since a removal may cover earlier ones.
-        let end = self.view.log_end();
+        let end = self.context.view.log_end();
         // A path that is announced here must stay here, even if another member was about to take it over.
         self.promises.cancel_handover(cache, hashes);
         let quarantines = match cause {
@@ -120,7 +113,7 @@ impl PathAnnouncer {
         cache: CacheId,
         hashes: &[StorePathHash],
     ) -> io::Result<BTreeMap<StorePathHash, u64>> {
-        let directory = self.view.directory();
+        let directory = self.context.view.directory();
         let times: BTreeMap<_, _> = hashes
             .iter()
             .filter_map(|hash| Some((*hash, directory.quarantined_at(cache, *hash)?.0)))
@@ -128,7 +121,7 @@ impl PathAnnouncer {
         drop(directory);
         if !times.is_empty() {
             // A later push replaces this push's record, and must know of these quarantines even after a crash.
-            self.view.sync_logs().map_err(io::Error::other)?;
+            self.context.view.sync_logs().map_err(io::Error::other)?;
         }
         Ok(times)
     }
@@ -147,12 +140,12 @@ impl PathAnnouncer {
         hashes: &[StorePathHash],
         cause: AnnounceCause,
     ) {
-        if !self.writer.may_append_for(cache) {
+        if !self.context.log.may_append_for(cache) {
             tracing::debug!(cache = %cache.name, "paths wait for the key of their cache");
             return;
         }
         for group in hashes.chunks(ANNOUNCE_BATCH_LEN) {
-            if self.writer.is_stuck() {
+            if self.context.log.is_stuck() {
                 tracing::debug!(cache = %cache.name, "paths wait for the log");
                 return;
             }
@@ -183,17 +176,18 @@ impl PathAnnouncer {
             self.clear(cache.id, &[*hash]);
             return Ok(None);
         };
+        let view = &self.context.view;
         if cause == AnnounceCause::Pushed {
-            let at = self.view.push_time(cache.id, hash, now());
+            let at = view.push_time(cache.id, hash, now());
             // The push may have waited in the outbox, so its own time stands unless the clock is known to be behind.
-            let corrected = UnixTime(self.view.time_of_use(now().0));
+            let corrected = UnixTime(view.time_of_use(now().0));
             if corrected > now() {
                 record.used_at = corrected;
             }
             // Members credit a `Push` record without `pushers` to its author, which is right only if this node took the
             // path from an upstream cache. Otherwise the push is written as a `Repeat`, which credits nobody.
             let is_of_unknown_member =
-                record.pushers.is_empty() && !is_upstream(&self.local, cache, &record.info);
+                record.pushers.is_empty() && !is_upstream(&self.context.local, cache, &record.info);
             record.origin = if is_of_unknown_member {
                 OriginalPush::Repeat(at)
             } else {
@@ -202,13 +196,13 @@ impl PathAnnouncer {
             return Ok(Some(record));
         }
         // After a long absence, a repeat could bring back a path whose removal the cluster has forgotten.
-        if self.view.may_have_missed_removals() {
+        if view.may_have_missed_removals() {
             return Ok(None);
         }
-        let pushed_at = self.view.last_push(cache.id, hash).max(record.pushed_at());
+        let pushed_at = view.last_push(cache.id, hash).max(record.pushed_at());
         record.origin = OriginalPush::Repeat(pushed_at);
         let key = (cache.id, *hash);
-        match self.view.status(key, &record.info.nar_hash, pushed_at) {
+        match view.status(key, &record.info.nar_hash, pushed_at) {
             PathStatus::Expired | PathStatus::Unrecorded => return Ok(Some(record)),
             // The cluster has the record, and only needs to learn that this node has the NAR too.
             PathStatus::Alive(_) | PathStatus::Unverified => {
@@ -246,7 +240,7 @@ impl PathAnnouncer {
                 continue;
             };
             self.oversized.lock().remove(&(cache.id, hash));
-            let known = self.view.directory().versions(cache.id, hash);
+            let known = self.context.view.directory().versions(cache.id, hash);
             if known.iter().any(|other| *other != nar) {
                 // The push may have replaced a NAR that this node has promised. A scan of all paths withdraws that.
                 self.promises.queue.request_sweep(SweepDepth::Store);
@@ -266,10 +260,10 @@ impl PathAnnouncer {
             if is_long {
                 // Several split paths in one batch could overflow the queue of records that wait to be written.
                 let group = std::mem::take(&mut batch);
-                self.writer.append_for(cache, group).detach();
+                self.context.log.append_for(cache, group).detach();
             }
         }
-        self.writer.append_for(cache, batch).detach();
+        self.context.log.append_for(cache, batch).detach();
     }
 
     /// Builds a record that repeats the push of a stored path. Returns `None` if the path is not stored.
@@ -278,13 +272,13 @@ impl PathAnnouncer {
         cache: &SharedCache,
         hash: &StorePathHash,
     ) -> Result<Option<PathRecord>, StoreError> {
-        let Some(row) = self.local.store.path(&cache.name, hash)? else {
+        let Some(row) = self.context.local.store.path(&cache.name, hash)? else {
             return Ok(None);
         };
-        let Some(nar) = self.local.store.nar(&row.info.nar_hash)? else {
+        let Some(nar) = self.context.local.store.nar(&row.info.nar_hash)? else {
             return Ok(None);
         };
-        let Some(manifest) = self.local.store.manifest(&row.info.nar_hash)? else {
+        let Some(manifest) = self.context.local.store.manifest(&row.info.nar_hash)? else {
             return Ok(None);
         };
         Ok(Some(PathRecord {
@@ -292,7 +286,7 @@ impl PathAnnouncer {
             file_hash: nar.file_hash,
             file_size: nar.file_size,
             manifest: ManifestId::of(&manifest.encode()),
-            used_at: UnixTime(self.local.store.accessed_at(&row)?),
+            used_at: UnixTime(self.context.local.store.accessed_at(&row)?),
             renews: Vec::new(),
             origin: OriginalPush::Repeat(UnixTime(row.pushed_at)),
             seen_quarantine: Some(self.seen_quarantine(cache.id, &row)),
@@ -308,7 +302,7 @@ impl PathAnnouncer {
         if let Some(seen) = self.pending.read().seen_quarantine(cache, hash) {
             return UnixTime(seen);
         }
-        let quarantine = self.view.directory().quarantined_at(cache, *hash);
+        let quarantine = self.context.view.directory().quarantined_at(cache, *hash);
         match quarantine {
             Some(at) if self.status(cache, row) != PathStatus::Removed => at,
             Some(_) | None => UnixTime(0),
@@ -318,13 +312,14 @@ impl PathAnnouncer {
     /// Compares a stored path with the cluster's records and removals.
     pub(crate) fn status(&self, cache: CacheId, row: &PathRow) -> PathStatus {
         let key = (cache, *row.info.path.hash());
-        self.view
+        self.context
+            .view
             .status(key, &row.info.nar_hash, UnixTime(row.pushed_at))
     }
 
     /// Returns whether this node may have missed the removal of a path that was pushed at this Unix time.
     pub(crate) fn was_absent_since(&self, time: u64) -> bool {
-        self.members.files.absent_until() >= Some(time)
+        self.context.members.files.absent_until() >= Some(time)
     }
 
     /// Returns the number of paths that wait to be announced, without the oversized ones.
@@ -362,7 +357,7 @@ impl PathAnnouncer {
     /// Returns the paths in the outbox. It returns only after running pushes have committed and announced their paths.
     pub(crate) fn backlog(&self) -> Vec<PathKey> {
         let pending = self.pending_paths();
-        for cache in self.local.caches.shared() {
+        for cache in self.context.local.caches.shared() {
             cache.lifecycle.paths.wait_for_release();
         }
         pending
@@ -372,14 +367,14 @@ impl PathAnnouncer {
     /// and periodically, because the log is not always writable.
     pub(crate) fn announce_pending(&self, pending: &[PathKey]) -> Result<(), LogChangeError> {
         for &(id, hash) in pending {
-            let Some(cache) = self.local.caches.find_shared(&id) else {
+            let Some(cache) = self.context.local.caches.find_shared(&id) else {
                 self.clear(id, &[hash]);
                 continue;
             };
             // The lock waits for a running push. Its path is not committed yet, and must not be taken for deleted.
             let _locks = cache.lifecycle.paths.lock(&[hash]);
             if self.is_unannounceable(id, &hash) {
-                if self.local.store.path(&cache.name, &hash)?.is_none() {
+                if self.context.local.store.path(&cache.name, &hash)?.is_none() {
                     self.clear(id, &[hash]);
                 }
                 continue;
@@ -399,8 +394,8 @@ impl PathAnnouncer {
 
     /// Returns whether this node wrote one of the path's records that are still in force. `dots` returns their ids.
     pub(crate) fn is_announced_here(&self, cache: CacheId, hash: &StorePathHash) -> bool {
-        let dots = self.view.dots(cache, hash);
-        dots.iter().any(|dot| dot.node == self.view.me)
+        let dots = self.context.view.dots(cache, hash);
+        dots.iter().any(|dot| dot.node == self.context.view.me)
     }
 
     /// Clears a path's outbox entry if the log has gained a record of it since. Both `_at` values are log positions.
@@ -408,7 +403,7 @@ impl PathAnnouncer {
         if self.pending.read().added_at(cache, hash).is_none() {
             return;
         }
-        let logged_at = self.view.announced_at(cache, hash);
+        let logged_at = self.context.view.announced_at(cache, hash);
         // The check and the change share one lock, because a push may add the path again at any time.
         let outbox = self.outbox.lock();
         let added_at = outbox.read().added_at(cache, hash);
@@ -435,11 +430,5 @@ impl PathAnnouncer {
         if let Err(error) = outbox.clear(cache, hashes) {
             tracing::error!(%error, "the outbox cannot be written");
         }
-    }
-}
-
-impl HasLogWriter for PathAnnouncer {
-    fn writer(&self) -> &LogWriter {
-        &self.writer
     }
 }

@@ -14,7 +14,7 @@ use parking_lot::Mutex;
 use crate::caches::SharedCache;
 use crate::cluster::context::ClusterContext;
 use crate::cluster::directory::view::PathKey;
-use crate::cluster::log_writer::{HasLogWriter, LogWriter, PendingCommit};
+use crate::cluster::log_writer::PendingCommit;
 use crate::cluster::paths::promises::PromiseLedger;
 use crate::cluster::replica::change_error::LogChangeError;
 use crate::cluster::requests::blobs::BLOB_LEN_MAX;
@@ -23,16 +23,16 @@ use crate::local_node::attachments::is_attachment;
 /// Compares this node's attachments with those in the directory, and announces them. The `PathPlanner`, which handles
 /// queued paths, and `jobs/copies/attachments.rs`, which does the transfers, call it. The methods block on the disk.
 pub(crate) struct AttachmentTracker {
-    pub(crate) context: ClusterContext,
-    pub(crate) promises: Arc<PromiseLedger>,
+    context: ClusterContext,
+    promises: Arc<PromiseLedger>,
     /// The paths that recently got an attachment, the oldest first.
     recent_uploads: Mutex<VecDeque<(PathKey, Instant)>>,
 }
 
 impl AttachmentTracker {
-    pub(crate) fn new(promises: Arc<PromiseLedger>) -> Self {
+    pub(crate) fn new(context: ClusterContext, promises: Arc<PromiseLedger>) -> Self {
         Self {
-            context: promises.context.clone(),
+            context,
             promises,
             recent_uploads: Mutex::default(),
         }
@@ -106,11 +106,12 @@ impl AttachmentTracker {
         cache: &SharedCache,
         hash: &StorePathHash,
     ) -> Result<PendingCommit, LogChangeError> {
-        let ClusterContext { local, view, .. } = &self.context;
-        let writer = self.writer();
+        let ClusterContext {
+            local, view, log, ..
+        } = &self.context;
         let mut commit = PendingCommit::default();
-        if !writer.may_write(cache.id)
-            || !writer.may_append_for(cache)
+        if !log.may_write(cache.id)
+            || !log.may_append_for(cache)
             || !view.is_announced(cache.id, hash)
         {
             return Ok(commit);
@@ -130,7 +131,7 @@ impl AttachmentTracker {
                 digest: *blake3::hash(&bytes).as_bytes(),
             };
             if !self.announced(cache, hash)?.contains(&record) {
-                commit.add(writer.append_for(cache, vec![Record::Attachment(record)]));
+                commit.add(log.append_for(cache, vec![Record::Attachment(record)]));
             }
         }
         Ok(commit)
@@ -156,12 +157,6 @@ impl AttachmentTracker {
     ) -> Result<bool, LogChangeError> {
         let row = self.context.local.store.path(&cache.name, hash)?;
         Ok(row.is_some_and(|row| self.promises.has_promised(cache.id, &row)))
-    }
-}
-
-impl HasLogWriter for AttachmentTracker {
-    fn writer(&self) -> &LogWriter {
-        &self.promises.writer
     }
 }
 

@@ -13,7 +13,7 @@ use crate::caches::SharedCache;
 use crate::caches::debug_link::DebugLink;
 use crate::cluster::context::ClusterContext;
 use crate::cluster::directory::view::DirectoryView;
-use crate::cluster::log_writer::{LogWriter, PendingCommit};
+use crate::cluster::log_writer::PendingCommit;
 use crate::cluster::replica::change_error::log_failure;
 
 /// Returns the link with this key, if it belongs to a live path.
@@ -28,11 +28,12 @@ pub(crate) fn find_link(view: &DirectoryView, cache: CacheId, key: &str) -> Opti
 /// caller must retry later, because the link's path has not arrived or this node cannot write the cache yet.
 pub(crate) fn announce_link(
     context: &ClusterContext,
-    writer: &LogWriter,
     cache: &SharedCache,
     key: &str,
 ) -> Result<Option<PendingCommit>, StoreError> {
-    let ClusterContext { local, view, .. } = context;
+    let ClusterContext {
+        local, view, log, ..
+    } = context;
     let text = local.store.blob(&cache.name, key)?.unwrap_or_default();
     let Some(link) = DebugLink::parse(&text) else {
         return Ok(Some(PendingCommit::default()));
@@ -47,7 +48,7 @@ pub(crate) fn announce_link(
     if announced.iter().any(|record| record.path == path) {
         return Ok(Some(PendingCommit::default()));
     }
-    if !writer.may_write(cache.id) || !writer.may_append_for(cache) {
+    if !log.may_write(cache.id) || !log.may_append_for(cache) {
         return Ok(None);
     }
     let record = Attachment {
@@ -57,7 +58,7 @@ pub(crate) fn announce_link(
         len: text.len() as u64,
         digest: *blake3::hash(&text).as_bytes(),
     };
-    let commit = writer.append_for(cache, vec![Record::Attachment(record)]);
+    let commit = log.append_for(cache, vec![Record::Attachment(record)]);
     Ok(Some(commit))
 }
 

@@ -15,18 +15,18 @@ use futures::stream::FuturesUnordered;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::context::ClusterContext;
-use crate::cluster::log_writer::{HasLogWriter, LogWriter};
+use crate::cluster::log_writer::HasLogWriter;
 use crate::cluster::network::request::SyncLogs;
 use crate::cluster::replica::member_records::MemberRecords;
 use crate::sys::clock::unix_now_millis;
 
 /// Writes the pending records, and waits briefly until a peer, if there is any, has them. Returns at once if nothing
 /// was written lately, or if this node is alone and its log does not accept writes yet.
-pub(crate) async fn flush(writer: &LogWriter, context: &ClusterContext) {
+pub(crate) async fn flush(context: &ClusterContext) {
     if context.is_standalone() && !context.view.is_writable() {
         return;
     }
-    if timeout(WRITE_TIMEOUT, writer.written()).await.is_err() {
+    if timeout(WRITE_TIMEOUT, context.log.written()).await.is_err() {
         tracing::warn!("this node's latest changes are not in its log");
         return;
     }
@@ -48,8 +48,10 @@ pub(crate) async fn flush(writer: &LogWriter, context: &ClusterContext) {
 }
 
 /// Announces the departure, and waits briefly until some peers have it. No membership records are published afterwards.
-pub(crate) async fn announce_departure(records: &Arc<MemberRecords>, context: &ClusterContext) {
-    let commit = records.blocking(MemberRecords::announce_departure).await;
+pub(crate) async fn announce_departure(context: &ClusterContext, records: &Arc<MemberRecords>) {
+    let records = Arc::clone(records);
+    let log = &context.log;
+    let commit = log.blocking(move |_| records.announce_departure()).await;
     let is_written = timeout(WRITE_TIMEOUT, commit.wait_unbounded()).await == Ok(Ok(()));
     let peers = context.connected();
     let confirmed: Vec<bool> = confirmations(context, peers, DEPARTURE_TIMEOUT)
@@ -71,7 +73,7 @@ pub(crate) async fn is_log_unconfirmed(context: &ClusterContext) -> bool {
 
 /// Fetches the new log segments of the connected members. Returns false if the cluster has other members, but the
 /// comparison of logs succeeded with none of them.
-pub(crate) async fn catch_up(writer: &LogWriter, context: &ClusterContext) -> bool {
+pub(crate) async fn catch_up(context: &ClusterContext) -> bool {
     let Some(mut peers) = connected_persistent_members(context) else {
         return true;
     };
@@ -80,7 +82,7 @@ pub(crate) async fn catch_up(writer: &LogWriter, context: &ClusterContext) -> bo
         context.view.replica().request_comparison(*peer);
     }
     // The requested comparisons start at the replica's next event, so this sends an empty one.
-    writer.apply_segments(Vec::new()).await;
+    context.log.apply_segments(Vec::new()).await;
     let has_compared = |peer: &NodeId| context.view.replica().has_compared(*peer);
     let deadline = Instant::now() + DELIVERY_TIMEOUT;
     while !peers.iter().all(has_compared) && Instant::now() < deadline {

@@ -22,11 +22,14 @@ use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::paths::announce::PathAnnouncer;
 use crate::cluster::paths::attachments::AttachmentTracker;
 use crate::cluster::paths::expected_records::PathsAwaitingRecord;
+use crate::cluster::paths::promises::PromiseLedger;
 use crate::cluster::paths::retention::{PathRetention, RetentionReason};
 use crate::cluster::replica::change_error::LogChangeError;
 
 /// Builds the [`PathPlanInputs`] for a batch of paths of one cache. It blocks on the disk, and changes nothing.
 pub(crate) struct PathInspector<'a> {
+    pub(crate) context: &'a ClusterContext,
+    pub(crate) promises: &'a PromiseLedger,
     pub(crate) announcer: &'a PathAnnouncer,
     pub(crate) attachments: &'a AttachmentTracker,
     pub(crate) retention: &'a PathRetention,
@@ -45,7 +48,7 @@ impl PathInspector<'_> {
         hash: StorePathHash,
         row: Option<&PathRow>,
     ) -> Result<PathPlanInputs, LogChangeError> {
-        let ClusterContext { local, view, .. } = self.context();
+        let ClusterContext { local, view, .. } = self.context;
         let id = self.cache.id;
         let stored = row.map(|row| self.inspect_stored(row)).transpose()?;
         let attached = local.store.attachments(&self.cache.name, &hash)?;
@@ -80,7 +83,7 @@ impl PathInspector<'_> {
     /// Describes the stored version. It `has_successors` if other members could keep its copies instead of this node.
     /// It `is_unwanted` if this node keeps only its own pushes, and has merely signed this path for another member.
     fn inspect_stored(&self, row: &PathRow) -> Result<StoredPath, LogChangeError> {
-        let ClusterContext { local, view, .. } = self.context();
+        let ClusterContext { local, view, .. } = self.context;
         let members = &self.members;
         let PathVersion { hash, nar } = PathVersion::of(&row.info);
         let push = (&row.info, UnixTime(row.pushed_at));
@@ -93,7 +96,7 @@ impl PathInspector<'_> {
         Ok(StoredPath {
             has_successors: members.has_successors(&copies),
             is_intact: !local.store.is_damaged(&row.info.nar_hash),
-            is_promised: self.announcer.promises.has_promised(self.cache.id, row),
+            is_promised: self.promises.has_promised(self.cache.id, row),
             is_unwanted: view.read(|directory, log| members.is_unwanted(directory, log, hash)),
             nar,
             mismatch,
@@ -131,8 +134,8 @@ impl PathInspector<'_> {
                 is_doubtful: self.announcer.was_absent_since(row.pushed_at),
             },
             (PathStatus::Replaced(dot, record), _) => PathMismatch::Replaced(ReplacedVersion {
-                rival: self.announcer.promises.rival(&record),
-                is_announced: self.context().view.version(cache.id, &hash, nar).is_some(),
+                rival: self.promises.rival(&record),
+                is_announced: self.context.view.version(cache.id, &hash, nar).is_some(),
                 is_signed: is_signed(cache, &row.info),
                 dot,
                 record,
@@ -150,10 +153,6 @@ impl PathInspector<'_> {
         } else {
             Some(RejoinedPathOrigin::StoredBefore)
         }
-    }
-
-    fn context(&self) -> &ClusterContext {
-        &self.attachments.context
     }
 }
 

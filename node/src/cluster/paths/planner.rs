@@ -18,7 +18,6 @@ use crate::caches::SharedCache;
 use crate::caches::announce::AnnounceCause;
 use crate::cluster::context::ClusterContext;
 use crate::cluster::directory::view::PathKey;
-use crate::cluster::log_writer::{HasLogWriter, LogWriter};
 use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::paths::announce::PathAnnouncer;
 use crate::cluster::paths::attachments::AttachmentTracker;
@@ -36,9 +35,9 @@ use crate::sys::log::chain;
 /// Planning a path twice is harmless, so callers may always retry. Nothing is planned while the cluster ignores this
 /// node's log. The methods block on the disk, so call them on the blocking pool.
 pub(crate) struct PathPlanner {
-    pub(crate) context: ClusterContext,
-    pub(crate) promises: Arc<PromiseLedger>,
-    pub(crate) announcer: Arc<PathAnnouncer>,
+    context: ClusterContext,
+    promises: Arc<PromiseLedger>,
+    announcer: Arc<PathAnnouncer>,
     /// Paths that were downloaded before their records arrived. They are not deleted for lack of a record for a while.
     pub(crate) expected_records: PathsAwaitingRecord,
     attachments: Arc<AttachmentTracker>,
@@ -58,13 +57,15 @@ pub(crate) struct PlanFailure {
 
 impl PathPlanner {
     pub(crate) fn new(
+        context: ClusterContext,
+        promises: Arc<PromiseLedger>,
         announcer: Arc<PathAnnouncer>,
         attachments: Arc<AttachmentTracker>,
         retention: Arc<PathRetention>,
     ) -> Self {
         Self {
-            context: attachments.context.clone(),
-            promises: Arc::clone(&announcer.promises),
+            context,
+            promises,
             expected_records: PathsAwaitingRecord::default(),
             unrecorded: Mutex::default(),
             announcer,
@@ -105,7 +106,7 @@ impl PathPlanner {
             self.expected_records.clear();
         }
         for cache in local.caches.shared() {
-            let members = self.promises.cache_members(cache.id);
+            let members = self.context.cache_members(cache.id);
             for_each_page(local, &cache, |rows| {
                 let mut found = Vec::new();
                 for row in rows {
@@ -241,12 +242,14 @@ impl PathPlanner {
     fn inspector<'a>(&'a self, cache: &'a SharedCache, trigger: PlanTrigger) -> PathInspector<'a> {
         let is_cache_known = self.context.view.directory().cache(cache.id).is_some();
         PathInspector {
+            context: &self.context,
+            promises: &self.promises,
             announcer: &self.announcer,
             attachments: &self.attachments,
             retention: &self.retention,
             expected_records: &self.expected_records,
-            may_write: self.writer().may_write(cache.id),
-            members: self.promises.cache_members(cache.id),
+            may_write: self.context.log.may_write(cache.id),
+            members: self.context.cache_members(cache.id),
             is_cache_known,
             cache,
             trigger,
@@ -360,10 +363,4 @@ fn paths_to_announce(actions: &DeferredActions) -> Vec<StorePathHash> {
         .filter(|(_, action)| *action == PathAction::Announce)
         .map(|(hash, _)| *hash)
         .collect()
-}
-
-impl HasLogWriter for PathPlanner {
-    fn writer(&self) -> &LogWriter {
-        &self.promises.writer
-    }
 }

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use attic_p2p::copies::{CacheMembers, LocalNodeState, RivalAvailability, SweepDepth};
+use attic_p2p::copies::{RivalAvailability, SweepDepth};
 use attic_p2p::handover::PathHandover;
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::record::{self, PathRecord, Record, VersionTag};
@@ -17,8 +17,7 @@ use tokio::sync::RwLock;
 use crate::caches::SharedCache;
 use crate::cluster::context::ClusterContext;
 use crate::cluster::directory::view::PathKey;
-use crate::cluster::log_writer::{CommitError, HasLogWriter, LogWriter, PendingCommit};
-use crate::cluster::membership::members::now;
+use crate::cluster::log_writer::{CommitError, PendingCommit};
 use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::paths::promises::bucket_copies::BucketCopyChecker;
 use crate::cluster::paths::promises::capacity::CapacityTracker;
@@ -46,8 +45,7 @@ pub(crate) mod shortage;
 /// - A promise is withdrawn only if a successor has confirmed its own, or the version is no longer stored intact. The
 ///   next [`withdraw_broken`](Self::withdraw_broken) finds evicted and damaged paths.
 pub(crate) struct PromiseLedger {
-    pub(crate) context: ClusterContext,
-    pub(crate) writer: Arc<LogWriter>,
+    context: ClusterContext,
     /// Recent checks that the bucket has a path, on which eviction, handovers and leaving the cluster rely.
     pub(crate) bucket_copies: Arc<BucketCopyChecker>,
     /// The paths whose copies and records must be checked again. Any code may add to it, and the workers take from it.
@@ -58,8 +56,6 @@ pub(crate) struct PromiseLedger {
     pub(crate) capacity: CapacityTracker,
     /// This is locked for writing while this node leaves the cluster.
     pub(crate) leaving: RwLock<()>,
-    /// Whether this is the node of a CI job, which promises nothing.
-    pub(crate) is_temporary: bool,
     unlogged: Arc<Mutex<UnloggedChanges>>,
 }
 
@@ -77,7 +73,7 @@ struct UnloggedChanges {
 pub(crate) type LogWriteFuture = BoxFuture<'static, Result<(), CommitError>>;
 
 impl PromiseLedger {
-    pub(crate) fn new(context: ClusterContext, writer: Arc<LogWriter>, is_temporary: bool) -> Self {
+    pub(crate) fn new(context: ClusterContext) -> Self {
         Self {
             capacity: CapacityTracker::new(context.local.store.clone()),
             bucket_copies: Arc::new(BucketCopyChecker::new(context.clone())),
@@ -86,31 +82,12 @@ impl PromiseLedger {
             queue: PathQueue::default(),
             unlogged: Arc::default(),
             context,
-            writer,
-            is_temporary,
         }
-    }
-
-    pub(crate) fn cache_members(&self, cache: CacheId) -> CacheMembers {
-        let ClusterContext { local, view, .. } = &self.context;
-        let peers = &self.context.network.status().peers;
-        let bucket = view.bucket.get();
-        let local_state = LocalNodeState {
-            me: self.context.me,
-            connected: self.context.connected(),
-            tiers: peers.iter().map(|peer| (peer.node, peer.tier)).collect(),
-            replicas: local.config.cluster.replicas,
-            policy: local.config.cluster.copies,
-            // A bucket that may have lost data does not count as a copy.
-            has_bucket: bucket.is_some_and(|bucket| !bucket.losses.is_suspected()),
-            now: now(),
-        };
-        CacheMembers::new(&view.directory(), cache, local_state)
     }
 
     /// Returns whether this node gives no promises, because it is leaving or will soon.
     pub(crate) fn is_leaving(&self) -> bool {
-        self.is_temporary || self.leaving.try_read().is_err()
+        self.context.is_ci_job || self.leaving.try_read().is_err()
     }
 
     /// Returns the number of promises in this node's log. This scans all of them.
@@ -139,7 +116,7 @@ impl PromiseLedger {
     /// Returns the availability of the rival in `record`, which wins over the version stored here.
     pub(crate) fn rival(&self, record: &PathRecord) -> RivalAvailability {
         let version = PathVersion::of(&record.info);
-        let members = self.cache_members(record.cache);
+        let members = self.context.cache_members(record.cache);
         members.rival(&self.context.view.directory(), version.hash, version.nar)
     }
 
@@ -149,7 +126,7 @@ impl PromiseLedger {
             return true;
         }
         let PathVersion { hash, nar } = PathVersion::of(&row.info);
-        let members = self.cache_members(cache);
+        let members = self.context.cache_members(cache);
         let directory = self.context.view.directory();
         members.must_keep(&directory, &members.copies(&directory, hash, nar))
     }
@@ -161,7 +138,8 @@ impl PromiseLedger {
         cache: CacheId,
         versions: Vec<VersionTag>,
     ) -> Option<Record> {
-        (!self.is_temporary).then_some(Record::Promise(record::PromiseRecord { cache, versions }))
+        (!self.context.is_ci_job)
+            .then_some(Record::Promise(record::PromiseRecord { cache, versions }))
     }
 
     /// Promises those `versions` that are stored intact and are not being handed over or withdrawn. Returns them, and a
@@ -263,7 +241,7 @@ impl PromiseLedger {
         cache: &SharedCache,
         successors: &[(PathVersion, Option<NodeId>)],
     ) -> LogWriteFuture {
-        let members = self.cache_members(cache.id);
+        let members = self.context.cache_members(cache.id);
         let mut tags = Vec::new();
         let mut unlogged = self.unlogged.lock();
         for (version, successor) in successors {
@@ -313,7 +291,7 @@ impl PromiseLedger {
         for cache in local.caches.shared() {
             // This is read before the scan, so that a path that arrives during the scan does not lose its promise.
             let mut broken = view.directory().promised_by(self.context.me, cache.id);
-            if broken.is_empty() || !self.writer.may_append_for(&cache) {
+            if broken.is_empty() || !self.context.log.may_append_for(&cache) {
                 continue;
             }
             let mut intact = Vec::new();
@@ -356,7 +334,7 @@ impl PromiseLedger {
                 cache: cache.id,
                 versions: versions.to_vec(),
             };
-            commit.add(self.writer.append_for(cache, vec![record(promises)]));
+            commit.add(self.context.log.append_for(cache, vec![record(promises)]));
         }
         commit
     }
@@ -381,12 +359,6 @@ impl UnloggedChanges {
     /// Registers a withdrawal. Returns false if a withdrawal or a new promise is already in flight for this version.
     fn withdraw(&mut self, cache: CacheId, tag: VersionTag) -> bool {
         !self.promised.contains_key(&(cache, tag)) && self.withdrawn.insert((cache, tag))
-    }
-}
-
-impl HasLogWriter for PromiseLedger {
-    fn writer(&self) -> &LogWriter {
-        &self.writer
     }
 }
 

@@ -10,10 +10,9 @@ use attic_store::StorePathHash;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use crate::cluster::directory::view::{DirectoryView, PathKey};
-use crate::cluster::log_writer::{HasLogWriter, LogWriter};
+use crate::cluster::context::ClusterContext;
+use crate::cluster::directory::view::PathKey;
 use crate::cluster::paths::announce::PathAnnouncer;
-use crate::local_node::LocalNode;
 
 pub(crate) mod pins;
 pub(crate) mod uses;
@@ -21,9 +20,7 @@ pub(crate) mod uses;
 /// Sets pins, announces uses and expires paths for the shared caches. `jobs/gc/retention.rs` runs the expiry, and the
 /// `PathPlanner` checks here before it deletes a path. The methods block, unless they say otherwise.
 pub(crate) struct PathRetention {
-    local: Arc<LocalNode>,
-    view: DirectoryView,
-    writer: Arc<LogWriter>,
+    context: ClusterContext,
     announcer: Arc<PathAnnouncer>,
     /// This lock serializes expiry and pinning, so that a path cannot expire while it is being pinned.
     expiry_lock: Mutex<()>,
@@ -38,15 +35,9 @@ pub(crate) struct PathRetention {
 }
 
 impl PathRetention {
-    pub(crate) fn new(
-        local: Arc<LocalNode>,
-        view: DirectoryView,
-        announcer: Arc<PathAnnouncer>,
-    ) -> Self {
+    pub(crate) fn new(context: ClusterContext, announcer: Arc<PathAnnouncer>) -> Self {
         Self {
-            writer: Arc::clone(&announcer.writer),
-            local,
-            view,
+            context,
             announcer,
             expiry_lock: Mutex::new(()),
             lagging_pins: Mutex::default(),
@@ -54,12 +45,6 @@ impl PathRetention {
             unstored_uses: Mutex::default(),
             unstored_read: Notify::new(),
         }
-    }
-}
-
-impl HasLogWriter for PathRetention {
-    fn writer(&self) -> &LogWriter {
-        &self.writer
     }
 }
 

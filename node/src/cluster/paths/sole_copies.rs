@@ -7,13 +7,13 @@ use attic_store::{PathInfo, StorePathHash};
 
 use crate::api::path_filter::UpstreamKeys;
 use crate::caches::SharedCache;
+use crate::cluster::context::ClusterContext;
 use crate::cluster::network::path_version::PathVersion;
-use crate::cluster::paths::promises::PromiseLedger;
 use crate::cluster::provenance::is_upstream;
 
 /// Checks how well the paths of one cache are replicated, for `status`, pushes and leaving. The methods block.
 pub(crate) struct SoleCopyFinder<'a> {
-    promises: &'a PromiseLedger,
+    context: &'a ClusterContext,
     pub(crate) cache: SharedCache,
     pub(crate) members: CacheMembers,
     upstream_keys: UpstreamKeys,
@@ -29,10 +29,10 @@ pub(crate) struct PathSample {
 }
 
 impl SoleCopyFinder<'_> {
-    pub(crate) fn new(promises: &PromiseLedger, cache: SharedCache) -> SoleCopyFinder<'_> {
+    pub(crate) fn new(context: &ClusterContext, cache: SharedCache) -> SoleCopyFinder<'_> {
         SoleCopyFinder {
-            promises,
-            members: promises.cache_members(cache.id),
+            context,
+            members: context.cache_members(cache.id),
             upstream_keys: UpstreamKeys::all_for_cache(&cache.view()),
             skips_job_builds: false,
             cache,
@@ -41,12 +41,12 @@ impl SoleCopyFinder<'_> {
 
     /// Like `new`, but the samples leave out the builds that this node has only taken over from a CI job.
     pub(crate) fn for_own_builds(
-        promises: &PromiseLedger,
+        context: &ClusterContext,
         cache: SharedCache,
     ) -> SoleCopyFinder<'_> {
         SoleCopyFinder {
             skips_job_builds: true,
-            ..SoleCopyFinder::new(promises, cache)
+            ..SoleCopyFinder::new(context, cache)
         }
     }
 
@@ -57,7 +57,7 @@ impl SoleCopyFinder<'_> {
 
     /// Returns where the other copies of a path are. A path in the S3 bucket is `WithTeam`: safe without this node.
     pub(crate) fn copy_status(&self, hash: StorePathHash) -> RemoteCopyStatus {
-        let view = &self.promises.context.view;
+        let view = &self.context.view;
         let promised = view.with_directory(|directory| self.members.copy_status(directory, hash));
         if promised != RemoteCopyStatus::WithTeam && view.is_durable(self.cache.id, hash) {
             return RemoteCopyStatus::WithTeam;
@@ -73,24 +73,24 @@ impl SoleCopyFinder<'_> {
     /// Returns whether an upstream cache has signed the path, by the node's or the cache's settings, and so has a copy.
     pub(crate) fn is_upstream(&self, info: &PathInfo) -> bool {
         let store_dir = &self.cache.settings.store_dir;
-        is_upstream(&self.promises.context.local, &self.cache, info)
+        is_upstream(&self.context.local, &self.cache, info)
             || self.upstream_keys.key_name(info, store_dir).is_some()
     }
 
     pub(crate) fn stored_info(&self, hash: &StorePathHash) -> Option<PathInfo> {
-        let store = &self.promises.context.local.store;
+        let store = &self.context.local.store;
         Some(store.path(&self.cache.name, hash).ok()??.info)
     }
 
     fn known_info(&self, hash: &StorePathHash) -> Option<PathInfo> {
-        let view = &self.promises.context.view;
+        let view = &self.context.view;
         self.stored_info(hash)
             .or_else(|| Some(view.unverified_path(self.cache.id, hash)?.info))
     }
 
     /// Returns whether only CI jobs other than this node have pushed the path.
     fn is_job_build(&self, hash: &StorePathHash) -> bool {
-        let context = &self.promises.context;
+        let context = self.context;
         let pushers = match context.local.store.path(&self.cache.name, hash) {
             Ok(Some(row)) => row.pushers,
             Ok(None) | Err(_) => {

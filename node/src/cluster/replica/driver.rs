@@ -20,7 +20,7 @@ use tokio::time::sleep_until;
 use crate::cluster::clock::ProtocolClock;
 use crate::cluster::context::ClusterContext;
 use crate::cluster::directory::events::ClusterEvent;
-use crate::cluster::exchange::{BanCause, ChunkExchange};
+use crate::cluster::exchange::BanCause;
 use crate::cluster::log_writer::{BucketSegments, RecordBatch, UNWRITTEN_MAX};
 use crate::cluster::network::query::{PeerQuery, PeerReply};
 use crate::cluster::network::request::SyncLogs;
@@ -61,8 +61,6 @@ pub(crate) struct ReactorQueues {
 /// append records.
 pub(crate) struct ReplicaDriver {
     context: ClusterContext,
-    /// The chunk transfer service, which is used here only to ban peers.
-    exchange: ChunkExchange,
     topic: GossipTopic,
     pending: PendingEvents,
     reads: mpsc::Sender<ReactorEvent>,
@@ -124,14 +122,12 @@ pub(crate) struct ReplicationCounters {
 impl ReplicaDriver {
     pub(crate) fn new(
         context: &ClusterContext,
-        exchange: ChunkExchange,
         topic: GossipTopic,
         counters: watch::Sender<ReplicationCounters>,
         reads: mpsc::Sender<ReactorEvent>,
     ) -> Self {
         Self {
             context: context.clone(),
-            exchange,
             topic,
             pending: PendingEvents::default(),
             reads,
@@ -149,7 +145,7 @@ impl ReplicaDriver {
         }
     }
 
-    /// Runs until the network stops or all record senders are dropped.
+    /// Runs until the network or the reactor stops.
     pub(crate) async fn run(
         mut self,
         mut events: mpsc::Receiver<NetworkEvent>,
@@ -165,10 +161,9 @@ impl ReplicaDriver {
                     Some(event) => self.handle_network_event(event).await,
                     None => return,
                 },
-                batch = records.recv(), if self.may_take_records() => match batch {
-                    Some(batch) => self.commit(batch, &mut records).await,
-                    None => return,
-                },
+                Some(batch) = records.recv(), if self.may_take_records() => {
+                    self.commit(batch, &mut records).await;
+                }
                 Some(BucketSegments { segments, applied }) = bucket.recv() => {
                     self.handle(ReplicaEvent::FromBucket(segments)).await;
                     // The caller may be gone.
@@ -256,7 +251,9 @@ impl ReplicaDriver {
             }
             NetworkEvent::Misbehaved { node, what } => {
                 self.update_counters(|counters| counters.misbehaved += 1);
-                self.exchange.ban(node, BanCause::Flood, &what.to_string());
+                self.context
+                    .exchange
+                    .ban(node, BanCause::Flood, &what.to_string());
             }
             NetworkEvent::Listening(address) => tracing::debug!(%address, "listening for nodes"),
         }
@@ -386,7 +383,7 @@ impl ReplicaDriver {
             }
             ReplicaAction::Misbehaved { node, why } => {
                 self.update_counters(|counters| counters.misbehaved += 1);
-                self.exchange.ban(node, BanCause::Records, &why);
+                self.context.exchange.ban(node, BanCause::Records, &why);
             }
             ReplicaAction::Rejected(records) => {
                 let count = records.len();

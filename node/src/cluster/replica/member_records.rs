@@ -1,7 +1,6 @@
 //! Writes the records about this member to its log: its certificate, its heartbeat (`Presence`), its departure, and the
 //! tokens that it has revoked.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use attic_p2p::copies::PRESENCE_EVERY;
@@ -10,72 +9,56 @@ use attic_p2p::record::{DepartureRecord, MemberAbilities, MemberPresence, Record
 
 use crate::api::token::TokenId;
 use crate::auth::token_store::TokenStore;
-use crate::cluster::directory::view::DirectoryView;
-use crate::cluster::log_writer::{HasLogWriter, LogWriter, PendingCommit};
-use crate::cluster::membership::members::{MembershipState, now};
-use crate::local_node::LocalNode;
+use crate::cluster::context::ClusterContext;
+use crate::cluster::log_writer::PendingCommit;
+use crate::cluster::membership::members::now;
 use crate::sys::interfaces;
 
 /// Publishes this node's membership records, and skips those that the log has already.
 ///
 /// The cluster's event loop, the jobs in `jobs/member/` and the membership commands call it. After a departure, it
-/// sends no more heartbeats. The methods block, so async code calls them through [`HasLogWriter::blocking`].
+/// sends no more heartbeats. The methods block, so async code calls them through `HasLogWriter::blocking`.
 pub(crate) struct MemberRecords {
-    pub(crate) writer: Arc<LogWriter>,
-    pub(crate) members: Arc<MembershipState>,
-    pub(crate) view: DirectoryView,
-    /// Whether this member is short-lived, like the node of a CI job.
-    pub(crate) is_temporary: bool,
-    local: Arc<LocalNode>,
+    context: ClusterContext,
     has_left: AtomicBool,
 }
 
 impl MemberRecords {
-    pub(crate) fn new(
-        writer: Arc<LogWriter>,
-        members: Arc<MembershipState>,
-        view: DirectoryView,
-        local: Arc<LocalNode>,
-        is_temporary: bool,
-    ) -> Self {
+    pub(crate) fn new(context: ClusterContext) -> Self {
         Self {
-            is_temporary,
+            context,
             has_left: AtomicBool::new(false),
-            writer,
-            members,
-            view,
-            local,
         }
     }
 
     /// Publishes this node's certificate if it is missing from the log, and a heartbeat if one is due. Peers then count
     /// the node as a member, even if it had left.
     pub(crate) fn introduce(&self) {
-        let Some(certificate) = self.members.certificate() else {
+        let Some(certificate) = self.context.members.certificate() else {
             return;
         };
         // Just after a start, peers may have a newer part of this node's log, with which a new record would conflict.
-        if self.has_left.load(Ordering::Relaxed) || !self.view.is_writable() {
+        if self.has_left.load(Ordering::Relaxed) || !self.context.view.is_writable() {
             return;
         }
-        let me = self.view.me;
+        let me = self.context.view.me;
         let is_wireless = interfaces::is_wireless();
         let mut records = Vec::new();
-        let directory = self.view.directory();
+        let directory = self.context.view.directory();
         if directory.member(me) != Some(certificate.value()) || directory.left_at(me).is_some() {
             records.push(Record::Member(certificate));
         }
-        let config = &self.local.config.cluster;
-        let is_paused = self.local.nix_store.switch.is_paused();
+        let config = &self.context.local.config.cluster;
+        let is_paused = self.context.local.nix_store.switch.is_paused();
         // A member that is paused or limits its uploads is a last resort as a relay, unless it is configured to be one.
         let is_limited = is_paused || config.upload_rate_max.is_some();
-        let abilities = match self.local.bucket.get() {
+        let abilities = match self.context.bucket {
             Some(_) => MemberAbilities::CURRENT.with(MemberAbilities::SHARES_BUCKET),
             None => MemberAbilities::CURRENT.with(MemberAbilities::NO_BUCKET),
         };
         let presence = MemberPresence {
             at: now(),
-            is_temporary: self.is_temporary,
+            is_temporary: self.context.is_ci_job,
             abilities,
             policy: config.copies,
             is_paused,
@@ -91,20 +74,21 @@ impl MemberRecords {
             records.push(Record::Presence(presence));
         }
         drop(directory);
-        self.writer.append(records).detach();
+        self.context.log.append(records).detach();
     }
 
     pub(crate) fn announce_departure(&self) -> PendingCommit {
         self.has_left.store(true, Ordering::Relaxed);
-        self.writer
+        self.context
+            .log
             .append(vec![Record::Left(DepartureRecord { at: now() })])
     }
 
     /// Announces the local token revocations that this node has not announced yet. A `mark` is the id of a token.
     pub(crate) fn announce_revoked_tokens(&self, tokens: &TokenStore) -> PendingCommit {
         let is_announced = |mark: &TokenId, at: u64| {
-            let mut revokers = self.view.token_revokers(mark).into_iter();
-            revokers.any(|(node, since)| node == self.view.me && since.0 >= at)
+            let mut revokers = self.context.view.token_revokers(mark).into_iter();
+            revokers.any(|(node, since)| node == self.context.view.me && since.0 >= at)
         };
         let unannounced = tokens
             .revocations()
@@ -117,15 +101,9 @@ impl MemberRecords {
         let mut commit = PendingCommit::default();
         for tokens in unannounced.collect::<Vec<_>>().chunks(TOKENS_MAX) {
             let record = Record::RevokedTokens(tokens.to_vec());
-            commit.add(self.writer.append(vec![record]));
+            commit.add(self.context.log.append(vec![record]));
         }
         commit
-    }
-}
-
-impl HasLogWriter for MemberRecords {
-    fn writer(&self) -> &LogWriter {
-        &self.writer
     }
 }
 

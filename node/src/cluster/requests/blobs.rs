@@ -54,7 +54,7 @@ impl ClusterContext {
             }
             None
         };
-        let deadline = self.local.config.cluster.deadline;
+        let deadline = self.lookup_deadline();
         if records.is_empty() {
             return timeout(deadline, first_reply).await.ok()?;
         }

@@ -37,16 +37,15 @@ use crate::sys::task::{blocking, spawn};
 /// Looks up paths and their holders for the download sources in `fetch/source/`. It returns a peer's record only if a
 /// key of the cache has signed it, and hides paths that were just removed on this node.
 pub(crate) struct PathFinder {
-    pub(crate) context: ClusterContext,
+    context: ClusterContext,
     /// Delays misses just after startup, until this node has contacted the other members.
     pub(crate) sync: StartupSync,
-    pub(crate) deadline: Duration,
     pub(crate) notices: Arc<PushNotices>,
-    pub(crate) state: Arc<Mutex<FinderState>>,
+    state: Arc<Mutex<FinderState>>,
 }
 
 #[derive(Default)]
-pub(crate) struct FinderState {
+struct FinderState {
     /// The lookups in flight. Each closes its channel when it is over.
     queries: BTreeMap<PathKey, watch::Receiver<Option<Arc<PathRecord>>>>,
     unsent: Vec<PathQuery>,
@@ -66,6 +65,15 @@ struct CachedPeerRecord {
 }
 
 impl PathFinder {
+    pub(crate) fn new(context: ClusterContext, sync: StartupSync) -> Self {
+        Self {
+            notices: Arc::new(PushNotices::new(context.clone())),
+            state: Arc::default(),
+            context,
+            sync,
+        }
+    }
+
     /// Finds a path that a connected peer has.
     ///
     /// Returns within the deadline, except just after startup, when it also waits for the first
@@ -84,7 +92,7 @@ impl PathFinder {
         cache: CacheId,
         hash: StorePathHash,
     ) -> Result<Arc<PathRecord>, MissReason> {
-        let deadline = tokio::time::Instant::now() + self.deadline;
+        let deadline = tokio::time::Instant::now() + self.context.lookup_deadline();
         if self.is_hidden(cache, &hash) {
             return Err(MissReason::Removed);
         }
@@ -359,7 +367,7 @@ impl PathFinder {
                 context: self.context.clone(),
                 state: Arc::clone(&self.state),
                 notices: Arc::clone(&self.notices),
-                late_after: self.deadline / 2,
+                late_after: self.context.lookup_deadline() / 2,
             };
             spawn(sender.send_all());
         }

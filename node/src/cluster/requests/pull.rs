@@ -17,7 +17,6 @@ use tokio::sync::mpsc::Sender;
 use tokio::time::{Instant, sleep};
 
 use crate::cluster::context::ClusterContext;
-use crate::cluster::exchange::ChunkExchange;
 use crate::cluster::network::query::{NarPartReply, NarPullRequest};
 use crate::sys::pipe::PipeMessage;
 
@@ -42,12 +41,7 @@ pub(crate) struct PullTimeLimits {
     pub(crate) peer_download: Duration,
 }
 
-pub(crate) struct PullClient {
-    pub(crate) context: ClusterContext,
-    pub(crate) exchange: ChunkExchange,
-}
-
-impl PullClient {
+impl ClusterContext {
     /// Streams a NAR from a peer until it is complete or the reader is gone.
     pub(crate) async fn pull_nar(&self, nar: NarPullParams<'_>) -> Result<(), &'static str> {
         let mut pull = nar.pull;
@@ -57,7 +51,7 @@ impl PullClient {
             let reply = tokio::select! {
                 biased;
                 () = progress.wait_until_too_slow() => return Err("the transfer would take too long"),
-                reply = self.context.call(nar.node, pull) => reply,
+                reply = self.call(nar.node, pull) => reply,
             };
             let pulled = reply.map_err(|_| "the peer does not answer")?;
             self.exchange

@@ -79,7 +79,7 @@ impl PushNotices {
 
     /// Returns whether a peer has recently sent a notice, and is near enough to reply to a lookup in time.
     pub(super) fn should_await(&self, node: NodeId) -> bool {
-        if self.context.round_trip(&node) >= self.context.local.config.cluster.deadline {
+        if self.context.round_trip(&node) >= self.context.lookup_deadline() {
             return false;
         }
         let watches = self.watches.lock();
@@ -123,7 +123,7 @@ impl PushNotices {
             let context = self.context.clone();
             spawn(async move { context.call(node, NotifyPushing).await })
         });
-        let deadline = self.context.local.config.cluster.deadline;
+        let deadline = self.context.lookup_deadline();
         let _ = timeout(deadline, join_all(notices)).await;
         let mut own = self.own.lock();
         for node in due {

@@ -68,10 +68,9 @@ pub(crate) async fn run_startup_sync(context: ClusterContext, done: watch::Sende
 /// Returns whether the logs still have to be read from the bucket. The journals there matter only if a keeper is not
 /// connected, and so cannot send the logs itself.
 fn is_awaiting_bucket(context: &ClusterContext) -> bool {
-    let bucket = context.view.bucket.get();
+    let bucket = context.bucket.as_ref();
     let keepers = context.view.other_keepers_with_bucket();
-    context.local.bucket.get().is_some()
-        && !bucket.is_some_and(|bucket| bucket.has_read_journals.load(Ordering::Acquire))
+    bucket.is_some_and(|bucket| !bucket.has_read_journals.load(Ordering::Acquire))
         && !keepers.iter().all(|keeper| context.is_connected(keeper))
 }
 

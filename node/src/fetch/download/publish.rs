@@ -14,9 +14,8 @@ use crate::caches::publish_error::PublishError;
 use crate::caches::{Cache, SharedCache};
 use crate::cluster::context::ClusterContext;
 use crate::cluster::log_writer::HasLogWriter;
+use crate::cluster::member::Member;
 use crate::cluster::network::path_version::PathVersion;
-use crate::cluster::paths::planner::PathPlanner;
-use crate::cluster::requests::finder::PathFinder;
 use crate::sys::log::chain;
 use crate::sys::task::blocking;
 
@@ -35,8 +34,7 @@ pub(crate) enum PublicationKind {
         record: Arc<PathRecord>,
         /// The time of the path's last use. A copy in the background does not count as a use.
         used_at: u64,
-        planner: Arc<PathPlanner>,
-        finder: Arc<PathFinder>,
+        member: Arc<Member>,
     },
 }
 
@@ -54,14 +52,11 @@ impl PathToPublish {
             PublicationKind::Replica {
                 record,
                 used_at,
-                planner,
-                finder,
+                member,
             } => {
-                planner
-                    .blocking(move |planner: &PathPlanner| {
-                        add_replica(planner, &finder, &cache, &record, info, used_at)
-                    })
-                    .await
+                let add =
+                    move |member: &Member| add_replica(member, &cache, &record, info, used_at);
+                member.blocking(add).await
             }
         };
         let Err(error) = published else { return };
@@ -78,14 +73,16 @@ impl PathToPublish {
 /// Makes this node a holder of a path, unless the path was removed meanwhile or the node has left its cluster.
 /// This blocks on the disk.
 fn add_replica(
-    planner: &PathPlanner,
-    finder: &PathFinder,
+    member: &Member,
     cache: &Arc<Cache>,
     record: &PathRecord,
     info: PathInfo,
     used_at: u64,
 ) -> Result<(), PublishError> {
-    let ClusterContext { view, local, .. } = &finder.context;
+    let ClusterContext {
+        view, local, log, ..
+    } = &member.context;
+    let planner = &member.planner;
     let Some(cache) = &SharedCache::from_cache(cache) else {
         return Ok(());
     };
@@ -94,7 +91,7 @@ fn add_replica(
     let nar = &record.info.nar_hash;
     let current = view.version(id, hash, NarTag::of(nar));
     let is_announced = current.is_some_and(|current| current.info.nar_hash == *nar);
-    if !(is_announced || finder.was_found_by_query(record)) || planner.writer().has_stopped() {
+    if !(is_announced || member.finder.was_found_by_query(record)) || log.has_stopped() {
         return Ok(());
     }
     if !is_announced {
@@ -115,16 +112,16 @@ fn add_replica(
     // only if this node is not about to announce that one, and the cluster's records prefer the new one.
     let is_new = local.publisher.keep(cache, info, (times, None), |other| {
         replaced = Some(other.clone());
-        !planner.announcer.is_pending(id, hash)
+        !member.announcer.is_pending(id, hash)
             && view
                 .path(id, hash)
                 .is_some_and(|winner| winner.info.nar_hash == *nar)
     })?;
     if is_new {
-        planner.announcer.announce_nar(cache, nar);
+        member.announcer.announce_nar(cache, nar);
         if let Some(replaced) = replaced {
             // If this node has promised the cluster to keep the old version, that promise now covers the new one.
-            planner
+            member
                 .promises
                 .transfer_promise(cache, replaced, PathVersion::of(&record.info))?;
         }

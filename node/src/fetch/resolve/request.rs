@@ -93,13 +93,11 @@ impl SourceRequest {
         if nodes.is_empty() {
             return None;
         }
-        let context = &sources.peers.finder.context;
         let names = nodes.into_iter().map(|node| {
             if node == BUCKET {
                 "the bucket".to_owned()
             } else {
-                let label = sources.names.member_label(context, node);
-                label.name.unwrap_or_else(|| node.to_string())
+                sources.member.name_of(node)
             }
         });
         let public_path = if self.resolver.local.privacy.may_name_paths(&self.cache) {

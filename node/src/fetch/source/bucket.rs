@@ -22,10 +22,11 @@ use attic_store::StorePathHash;
 use tokio::time::timeout;
 
 use crate::api::diagnosis::MissReason;
-use crate::bucket::SharedBucket;
 use crate::caches::Cache;
 use crate::caches::announced_nar::AnnouncedNar;
+use crate::cluster::context::ClusterContext;
 use crate::cluster::exchange::bucket::BUCKET;
+use crate::cluster::member::Member;
 use crate::cluster::provenance::is_publicly_signed;
 use crate::cluster::requests::finder::PathFinder;
 use crate::fetch::source::cluster_path::ClusterPathFetcher;
@@ -36,9 +37,9 @@ use crate::sys::task::blocking;
 
 /// Finds for the resolver the announced paths whose NAR the bucket can deliver, directly or through a delegate.
 pub(crate) struct BucketSource {
-    pub(crate) bucket: Option<Arc<SharedBucket>>,
-    pub(crate) finder: Arc<PathFinder>,
-    pub(crate) paths: Arc<ClusterPathFetcher>,
+    context: ClusterContext,
+    finder: Arc<PathFinder>,
+    paths: Arc<ClusterPathFetcher>,
 }
 
 impl PathSource for BucketSource {
@@ -64,21 +65,30 @@ impl PathSource for BucketSource {
 }
 
 impl BucketSource {
+    pub(crate) fn new(member: &Member, paths: &Arc<ClusterPathFetcher>) -> Self {
+        Self {
+            context: member.context.clone(),
+            finder: Arc::clone(&member.finder),
+            paths: Arc::clone(paths),
+        }
+    }
+
     /// Returns who would send a path from the bucket: [`BUCKET`] if this node reads it, or else the delegates.
     pub(crate) async fn senders(&self, record: &PathRecord) -> Vec<NodeId> {
         if !self.is_durable(record).await {
             Vec::new()
-        } else if self.bucket.is_some() {
+        } else if self.context.bucket.is_some() {
             vec![BUCKET]
         } else {
-            self.finder.context.bucket_readers(record.cache)
+            self.context.bucket_readers(record.cache)
         }
     }
 
     async fn check_deliverable(&self, cache: &Cache, record: &PathRecord) -> Result<(), Miss> {
-        let context = &self.finder.context;
+        let context = &self.context;
         let is_public = || is_publicly_signed(&context.local, cache, &record.info);
         let Some(bucket) = self
+            .context
             .bucket
             .as_ref()
             .filter(|bucket| bucket.is_worth_reading())
@@ -90,7 +100,7 @@ impl BucketSource {
                 return Err(Miss::UNKNOWN);
             }
             let mut best = Reachability::GivenUp;
-            if let Some(bucket) = &self.bucket {
+            if let Some(bucket) = &self.context.bucket {
                 bucket.request_index();
                 best = bucket.reachability();
             }
@@ -110,7 +120,12 @@ impl BucketSource {
             }
             bucket.request_index();
         }
-        match timeout(self.finder.deadline, bucket.has_after_refresh(manifest)).await {
+        match timeout(
+            self.context.lookup_deadline(),
+            bucket.has_after_refresh(manifest),
+        )
+        .await
+        {
             Ok(true) => Ok(()),
             Err(_) if !bucket.is_indexed() || self.is_durable(record).await => {
                 let reachability = bucket.reachability();
@@ -126,15 +141,11 @@ impl BucketSource {
 
     async fn has_delegate(&self, record: &PathRecord) -> bool {
         let nar = AnnouncedNar::of(record);
-        self.finder
-            .context
-            .find_bucket_delegate(&nar)
-            .await
-            .is_some()
+        self.context.find_bucket_delegate(&nar).await.is_some()
     }
 
     async fn is_durable(&self, record: &PathRecord) -> bool {
-        let view = self.finder.context.view.clone();
+        let view = self.context.view.clone();
         let cache = record.cache;
         let hash = *record.info.path.hash();
         blocking(move || view.may_be_durable(cache, hash)).await

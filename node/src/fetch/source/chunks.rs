@@ -36,7 +36,7 @@ mod manifest; // Reassembles a manifest from its parts.
 mod manifest_requests;
 mod peer;
 mod scheduler;
-pub(crate) mod slow_holders;
+mod slow_holders;
 mod transfer;
 
 /// Creates the chunk transfers for the `ClusterPathFetcher`, and ends them all when the node leaves its cluster.

@@ -10,15 +10,14 @@ use tokio::sync::Semaphore;
 
 use crate::caches::Cache;
 use crate::caches::announced_nar::AnnouncedNar;
-use crate::cluster::context::ClusterContext;
-use crate::cluster::paths::planner::PathPlanner;
-use crate::cluster::provenance::NarProvenance;
+use crate::cluster::member::Member;
 use crate::cluster::requests::countersign::with_newest_signature;
-use crate::cluster::requests::finder::PathFinder;
 use crate::fetch::download::Downloads;
+use crate::fetch::download::handle::DownloadHandle;
 use crate::fetch::download::publish::{PathToPublish, PublicationKind};
 use crate::fetch::download::remote::{NarTransfer, RemoteNar};
 use crate::fetch::download::spec::{DownloadPurpose, DownloadSpec};
+use crate::fetch::download::table::COPIES_MAX;
 use crate::fetch::source::RemotePath;
 use crate::fetch::source::chunks::ChunkFetcher;
 use crate::metrics::Origin;
@@ -26,19 +25,27 @@ use crate::sys::clock::unix_now;
 
 /// Downloads the paths that records announce. The peer source, the bucket source and the copy jobs share it.
 pub(crate) struct ClusterPathFetcher {
-    pub(crate) downloads: Arc<Downloads>,
+    member: Arc<Member>,
+    downloads: Arc<Downloads>,
     pub(crate) chunks: Arc<ChunkFetcher>,
-    pub(crate) planner: Arc<PathPlanner>,
-    pub(crate) finder: Arc<PathFinder>,
-    /// Decides which caches are entitled to a NAR's bytes, so that shared chunks cannot leak private data. It also
-    /// tells whether a record's author is trusted for all caches, and whether a signer has vouched for its chunks.
-    pub(crate) provenance: Arc<NarProvenance>,
-    pub(crate) context: ClusterContext,
     /// Limits the copies that members have requested from this node. Each keeps its permit until it is stored.
     pub(crate) copy_permits: Arc<Semaphore>,
 }
 
 impl ClusterPathFetcher {
+    pub(crate) fn new(
+        member: &Arc<Member>,
+        downloads: Arc<Downloads>,
+        chunks: Arc<ChunkFetcher>,
+    ) -> Self {
+        Self {
+            member: Arc::clone(member),
+            downloads,
+            chunks,
+            copy_permits: Arc::new(Semaphore::new(COPIES_MAX)),
+        }
+    }
+
     /// Returns the path as a narinfo shows it: with a signature of the cache's newest key, if possible.
     pub(super) async fn remote(
         self: &Arc<Self>,
@@ -46,7 +53,7 @@ impl ClusterPathFetcher {
         record: Arc<PathRecord>,
         origin: Origin,
     ) -> RemotePath {
-        let info = with_newest_signature(&self.context, cache, &record).await;
+        let info = with_newest_signature(&self.member.context, cache, &record).await;
         let announced = self.announced_path(cache, record, origin);
         RemotePath { info, ..announced }
     }
@@ -91,14 +98,25 @@ impl ClusterPathFetcher {
 
     /// Stores a copy of a path on this node, without checking for disk space. Returns whether the NAR is stored.
     pub(crate) async fn copy(self: &Arc<Self>, record: Arc<PathRecord>) -> bool {
-        let Some(cache) = self.context.local.caches.find_shared(&record.cache) else {
+        let Some(cache) = self.member.context.local.caches.find_shared(&record.cache) else {
             return false;
         };
         let nar = self.nar_for_copy(&cache, record);
-        match self.downloads.start_spooled(nar, DownloadPurpose::Copy) {
-            Ok(handle) => handle.until_stored().await.is_ok(),
-            Err(_) => false,
-        }
+        self.store(nar).await.is_some()
+    }
+
+    pub(crate) async fn can_keep(&self, nar: &dyn RemoteNar) -> bool {
+        self.downloads.can_keep(&nar.spec()).await
+    }
+
+    /// Downloads a NAR from [`Self::nar_for_copy`], and returns once it is stored.
+    pub(crate) async fn store(&self, nar: Arc<dyn RemoteNar>) -> Option<DownloadHandle> {
+        let handle = self
+            .downloads
+            .start_spooled(nar, DownloadPurpose::Copy)
+            .ok()?;
+        handle.until_stored().await.ok()?;
+        Some(handle)
     }
 }
 
@@ -113,9 +131,13 @@ struct ClusterNar {
 impl ClusterNar {
     /// Returns the members that may send the NAR, from their own store or from the bucket.
     fn senders(&self) -> Vec<NodeId> {
-        let mut nodes = self.paths.finder.all_holders(&self.record.info.nar_hash);
+        let mut nodes = self
+            .paths
+            .member
+            .finder
+            .all_holders(&self.record.info.nar_hash);
         if self.origin == Origin::S3 {
-            nodes.extend(self.paths.context.bucket_readers(self.record.cache));
+            nodes.extend(self.paths.member.context.bucket_readers(self.record.cache));
         }
         nodes
     }
@@ -134,53 +156,60 @@ impl RemoteNar for ClusterNar {
     }
 
     fn members(&self) -> Vec<NodeId> {
-        self.paths.finder.holders(&self.record.info.nar_hash)
+        self.paths.member.finder.holders(&self.record.info.nar_hash)
     }
 
     fn has_trusted_frames(&self) -> bool {
-        self.paths.provenance.has_trusted_frames(&self.record)
+        self.paths
+            .member
+            .provenance
+            .has_trusted_frames(&self.record)
     }
 
     fn is_vouched_for(&self) -> bool {
-        self.paths.provenance.is_vouched_for(&self.record)
+        self.paths.member.provenance.is_vouched_for(&self.record)
     }
 
     /// Describes how the stored NAR enters its cache as a copy, and records that the cache is entitled to its bytes.
     fn publication(&self) -> BoxFuture<'_, Option<PathToPublish>> {
         let Self { paths, record, .. } = self;
         let object = AnnouncedNar::of(record).object();
-        paths.provenance.mark_supplied(object);
+        paths.member.provenance.mark_supplied(object);
         Box::pin(async move {
             // The cache's keys may have changed since the download began.
-            let cache = paths.context.local.caches.find_shared(&record.cache)?;
+            let cache = paths
+                .member
+                .context
+                .local
+                .caches
+                .find_shared(&record.cache)?;
             Some(PathToPublish {
-                info: with_newest_signature(&paths.context, &cache, record).await,
+                info: with_newest_signature(&paths.member.context, &cache, record).await,
                 cache: Arc::clone(&cache),
                 kind: PublicationKind::Replica {
                     record: Arc::clone(record),
                     used_at: self.used_at,
-                    planner: Arc::clone(&paths.planner),
-                    finder: Arc::clone(&paths.finder),
+                    member: Arc::clone(&paths.member),
                 },
             })
         })
     }
 
     fn reachability(&self) -> Reachability {
-        let context = &self.paths.context;
+        let context = &self.paths.member.context;
         let members = context.best_reachability(&self.senders());
-        match context.view.bucket.get() {
+        match &context.bucket {
             Some(bucket) if self.origin == Origin::S3 => members.min(bucket.reachability()),
             Some(_) | None => members,
         }
     }
 
     fn links(&self) -> Vec<PeerLink> {
-        let context = &self.paths.context;
+        let context = &self.paths.member.context;
         let senders = self.senders().into_iter();
         let mut links: Vec<PeerLink> = senders.map(|node| context.network.link(node)).collect();
         if self.origin == Origin::S3
-            && let Some(bucket) = context.view.bucket.get()
+            && let Some(bucket) = &context.bucket
         {
             links.extend(bucket.link().cloned());
         }
@@ -188,11 +217,11 @@ impl RemoteNar for ClusterNar {
     }
 
     fn probe(&self) {
-        self.paths.context.probe(&self.senders());
+        self.paths.member.context.probe(&self.senders());
     }
 
     fn report_unavailable(&self) {
         let nar = &self.record.info.nar_hash;
-        self.paths.finder.mark_undelivered(nar);
+        self.paths.member.finder.mark_undelivered(nar);
     }
 }

@@ -33,10 +33,8 @@ use crate::caches::Cache;
 use crate::caches::publish::PathArrival;
 use crate::cluster::context::ClusterContext;
 use crate::cluster::directory::view::PathKey;
-use crate::cluster::exchange::ChunkExchange;
 use crate::cluster::requests::nix_store_access::{is_barred_from_stores, store_audience};
 use crate::cluster::requests::startup_sync::StartupSync;
-use crate::cluster::tasks::ClusterTasks;
 use crate::fetch::download::publish::{PathToPublish, PublicationKind};
 use crate::fetch::download::remote::{NarTransfer, RemoteNar};
 use crate::fetch::download::spec::{DownloadKey, DownloadSpec, NarEncoding, WithheldBytes};
@@ -46,7 +44,6 @@ use crate::fetch::source::nix_stores::link::MemberStoreLink;
 use crate::fetch::source::nix_stores::member::MemberStore;
 use crate::fetch::source::nix_stores::transfer::PieceTransfer;
 use crate::fetch::source::{LookupFuture, NarQuery, PathSource, RemotePath};
-use crate::local_node::LocalNode;
 use crate::metrics::Origin;
 use crate::nix_store::checks::CheckLevel;
 use crate::sys::clock::until_next_second;
@@ -65,10 +62,7 @@ mod window; // Limits the pieces in flight from one member.
 
 /// Keeps the members' filters, and finds paths in their Nix stores for the resolver.
 pub(crate) struct NixStoreSource {
-    local: Arc<LocalNode>,
     context: ClusterContext,
-    exchange: ChunkExchange,
-    tasks: ClusterTasks,
     bases: Arc<DeltaBaseFinder>,
     members: Mutex<BTreeMap<NodeId, Arc<MemberStore>>>,
     /// Ends when the members' offers have been fetched for the first time, or the deadline for that has passed.
@@ -107,33 +101,27 @@ impl PathSource for NixStoreSource {
 }
 
 impl NixStoreSource {
-    pub(crate) fn start(
-        local: Arc<LocalNode>,
-        context: ClusterContext,
-        exchange: ChunkExchange,
-        tasks: ClusterTasks,
-        peer_sync: StartupSync,
-    ) -> Arc<Self> {
+    pub(crate) fn start(context: ClusterContext, peer_sync: StartupSync) -> Arc<Self> {
         let (end, has_synced) = watch::channel(false);
         let stores = Arc::new(Self {
             bases: Arc::new(DeltaBaseFinder::new(context.clone())),
-            local,
             context,
-            exchange,
-            tasks,
             members: Mutex::default(),
             sync: StartupSync(has_synced),
             late_pieces: Arc::default(),
             offers: Mutex::new(expiring_map(OFFERED_FOR, OFFERED_MAX)),
         });
-        stores.tasks.spawn(Arc::clone(&stores).sync(peer_sync, end));
+        stores
+            .context
+            .tasks
+            .spawn(Arc::clone(&stores).sync(peer_sync, end));
         stores
     }
 
     /// Fetches the first offers once the startup contact with the peers is over, and then signals `end` to lookups.
     async fn sync(self: Arc<Self>, peer_sync: StartupSync, end: watch::Sender<bool>) {
         peer_sync.wait().await;
-        let deadline = self.local.config.cluster.deadline.max(SYNC_DEADLINE_MIN);
+        let deadline = self.context.lookup_deadline().max(SYNC_DEADLINE_MIN);
         let _ = timeout(deadline, self.fetch_offers()).await;
         end.send_replace(true);
     }
@@ -141,7 +129,7 @@ impl NixStoreSource {
     /// Fetches the offers of all connected members, which would take up to a second to announce them to a new peer.
     /// This is cancel safe.
     pub(crate) async fn fetch_offers(&self) {
-        if !self.local.config.nix_store.take {
+        if !self.context.local.config.nix_store.take {
             return;
         }
         let fetch = |node| async move {
@@ -157,8 +145,8 @@ impl NixStoreSource {
     }
 
     pub(crate) fn on_offer_changed(&self, node: NodeId) {
-        if self.local.config.nix_store.take {
-            self.tasks.spawn(self.member(node).refresh());
+        if self.context.local.config.nix_store.take {
+            self.context.tasks.spawn(self.member(node).refresh());
         }
     }
 
@@ -190,7 +178,8 @@ impl NixStoreSource {
     /// Returns whether a member whose filter has the path would be faster than the `holders`, which store it in their
     /// caches: they are all slow, and it is nearer than each, or as near and has not proved slow too.
     pub(crate) fn outruns(&self, cache: CacheId, hash: &StorePathHash, holders: &[NodeId]) -> bool {
-        if holders.is_empty() || !holders.iter().all(|node| self.exchange.is_slow(node)) {
+        let exchange = &self.context.exchange;
+        if holders.is_empty() || !holders.iter().all(|node| exchange.is_slow(node)) {
             return false;
         }
         let sharers: Vec<NodeId> = self
@@ -201,7 +190,7 @@ impl NixStoreSource {
             })
             .map(|member| member.link.node)
             .collect();
-        let speed = |node: &NodeId| self.exchange.speed(node).unwrap_or_default();
+        let speed = |node: &NodeId| exchange.speed(node).unwrap_or_default();
         let is_outrun =
             |node, rival| speed(node).is_outrun(1, || vec![speed(rival)], Instant::now());
         let holders = self.context.source_tiers(holders);
@@ -238,7 +227,7 @@ impl NixStoreSource {
         hash: StorePathHash,
         nar: Option<NarHash>,
     ) -> Result<RemotePath, Miss> {
-        if !self.local.config.nix_store.take {
+        if !self.context.local.config.nix_store.take {
             return Err(Miss::UNKNOWN);
         }
         let id = cache.settings.shared_as.ok_or(Miss::UNKNOWN)?;
@@ -247,7 +236,7 @@ impl NixStoreSource {
             .candidates(id, hash, nar.is_some(), &offer.sharers)
             .await;
         let is_trusted = |info: &PathInfo| {
-            *info.path.hash() == hash && self.local.nix_store.may_serve(cache, info)
+            *info.path.hash() == hash && self.context.local.nix_store.may_serve(cache, info)
         };
         let has_requested_nar = |info: &PathInfo| nar.is_none_or(|nar| nar == info.nar_hash);
         let mut found = members
@@ -276,13 +265,12 @@ impl NixStoreSource {
         if nar.is_none() {
             let offer = ConfirmedOffer {
                 sharers: members.iter().map(|member| member.link.node).collect(),
-                is_publicly_signed: self.local.nix_store.names_public_key(&info),
+                is_publicly_signed: self.context.local.nix_store.names_public_key(&info),
             };
             self.offers.lock().insert(hash, offer, 1, Instant::now());
         }
         let info = Arc::unwrap_or_clone(info);
         let nar = Arc::new(NixStoreNar {
-            local: Arc::clone(&self.local),
             context: self.context.clone(),
             cache: Arc::clone(cache),
             id,
@@ -343,7 +331,7 @@ impl NixStoreSource {
     /// Whether the path is private and must stay out of `cache`. The sharer checks that too, but may know fewer private
     /// caches.
     async fn is_hidden(&self, cache: CacheId, info: &Arc<PathInfo>) -> bool {
-        let local = Arc::clone(&self.local);
+        let local = Arc::clone(&self.context.local);
         let info = Arc::clone(info);
         self.check_privacy(move || local.privacy.now().of_path(&info).excludes(cache))
             .await
@@ -354,7 +342,7 @@ impl NixStoreSource {
         &self,
         check: impl FnOnce() -> T + Send + 'static,
     ) -> T {
-        if self.local.privacy.has_private_history() {
+        if self.context.local.privacy.has_private_history() {
             blocking(check).await
         } else {
             check()
@@ -393,12 +381,8 @@ impl NixStoreSource {
     fn member(&self, node: NodeId) -> Arc<MemberStore> {
         let mut members = self.members.lock();
         let member = members.entry(node).or_insert_with(|| {
-            let link = MemberStoreLink::new(
-                node,
-                self.context.clone(),
-                self.exchange.clone(),
-                Arc::clone(&self.late_pieces),
-            );
+            let link =
+                MemberStoreLink::new(node, self.context.clone(), Arc::clone(&self.late_pieces));
             Arc::new(MemberStore::new(link))
         });
         Arc::clone(member)
@@ -430,7 +414,7 @@ impl Worker for MemberStoreWatcher {
         for member in stores.connected() {
             member.lookups.drop_expired();
             if member.has_offer() && member.link.is_silent() {
-                stores.tasks.spawn(member.refresh());
+                stores.context.tasks.spawn(member.refresh());
             }
         }
         Ok(until_next_second())
@@ -439,7 +423,6 @@ impl Worker for MemberStoreWatcher {
 
 /// The NAR of a path whose signature is checked, and the members that may have it.
 struct NixStoreNar {
-    local: Arc<LocalNode>,
     context: ClusterContext,
     cache: Arc<Cache>,
     id: CacheId,
@@ -450,7 +433,7 @@ struct NixStoreNar {
 
 impl RemoteNar for NixStoreNar {
     fn spec(&self) -> DownloadSpec {
-        let is_kept = self.local.config.nix_store.keep_copies;
+        let is_kept = self.context.local.config.nix_store.keep_copies;
         DownloadSpec {
             key: DownloadKey {
                 cache: Some(self.id),
@@ -470,7 +453,7 @@ impl RemoteNar for NixStoreNar {
         let bases = Arc::clone(&self.bases);
         let mut check = first_check(info.nar_size);
         // After wrong bytes, Nix can fetch such a path from the public cache, so the member need not hash it first.
-        if check == CheckLevel::Hash && self.local.nix_store.is_publicly_signed(&info) {
+        if check == CheckLevel::Hash && self.context.local.nix_store.is_publicly_signed(&info) {
             check = CheckLevel::Size;
         }
         Box::new(PieceTransfer::new(self.id, info, members, bases, check))
@@ -500,12 +483,13 @@ impl RemoteNar for NixStoreNar {
         let view = self.context.view.clone();
         let id = self.id;
         let hash = *self.info.path.hash();
+        let local = &self.context.local;
         Box::pin(async move {
             let is_barred = blocking(move || is_barred_from_stores(&view, id, &hash)).await;
             (!is_barred).then(|| PathToPublish {
                 cache: Arc::clone(&self.cache),
                 info: self.info.clone(),
-                kind: PublicationKind::New(self.local.publisher.clone(), PathArrival::Offered),
+                kind: PublicationKind::New(local.publisher.clone(), PathArrival::Offered),
             })
         })
     }

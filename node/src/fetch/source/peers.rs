@@ -19,6 +19,8 @@ use tokio::time::timeout;
 
 use crate::api::diagnosis::MissReason;
 use crate::caches::Cache;
+use crate::cluster::context::ClusterContext;
+use crate::cluster::member::Member;
 use crate::cluster::provenance::is_publicly_signed;
 use crate::cluster::requests::finder::PathFinder;
 use crate::fetch::source::cluster_path::ClusterPathFetcher;
@@ -29,11 +31,20 @@ use crate::sys::task::blocking;
 
 /// Finds the paths that other members have in their caches, for the resolver.
 pub(crate) struct PeerSource {
-    pub(crate) finder: Arc<PathFinder>,
-    pub(crate) paths: Arc<ClusterPathFetcher>,
+    context: ClusterContext,
+    finder: Arc<PathFinder>,
+    paths: Arc<ClusterPathFetcher>,
 }
 
 impl PeerSource {
+    pub(crate) fn new(member: &Member, paths: &Arc<ClusterPathFetcher>) -> Self {
+        Self {
+            context: member.context.clone(),
+            finder: Arc::clone(&member.finder),
+            paths: Arc::clone(paths),
+        }
+    }
+
     /// Connects to a holder of any of a path's `versions`.
     async fn reach_holder(&self, versions: &[PathRecord]) {
         let holders: Vec<_> = versions
@@ -43,21 +54,21 @@ impl PeerSource {
         if !holders.is_empty() {
             // A holder that takes longer is awaited like one that has an outage.
             let _ = timeout(
-                self.finder.deadline,
-                self.finder.context.network.reach(&holders),
+                self.context.lookup_deadline(),
+                self.context.network.reach(&holders),
             )
             .await;
         }
     }
 
     async fn versions(&self, cache: CacheId, hash: StorePathHash) -> Vec<PathRecord> {
-        let view = self.finder.context.view.clone();
+        let view = self.context.view.clone();
         blocking(move || view.versions(cache, &hash)).await
     }
 
     /// Returns the miss for a version whose holders are out of reach, and tries to reconnect to them.
     fn outage(&self, cache: &Cache, record: &PathRecord) -> Miss {
-        let context = &self.finder.context;
+        let context = &self.context;
         let holders = self.finder.candidates(&record.info.nar_hash);
         context.probe(&holders);
         let is_public = || is_publicly_signed(&context.local, cache, &record.info);
@@ -71,7 +82,7 @@ impl PathSource for PeerSource {
         Box::pin(async move {
             // Only a cache that is shared with the cluster has this id.
             let id = cache.settings.shared_as.ok_or(Miss::UNKNOWN)?;
-            if self.finder.context.network.is_dialing_on_demand() {
+            if self.context.network.is_dialing_on_demand() {
                 let announced = || async {
                     let versions = self.versions(id, hash).await;
                     if versions.is_empty() {
@@ -103,14 +114,14 @@ impl PathSource for PeerSource {
             let id = query.cache.settings.shared_as.ok_or(Miss::UNKNOWN)?;
             let record = finder.find_nar(id, query.nar, query.path).await;
             let record = record.ok_or(Miss::UNKNOWN)?;
-            if finder.context.network.is_dialing_on_demand() {
+            if self.context.network.is_dialing_on_demand() {
                 self.reach_holder(slice::from_ref(&record)).await;
             }
             let holders = finder.all_holders(&query.nar);
             if holders.is_empty() {
                 return Err(Miss::Absent(MissReason::Undelivered));
             }
-            if finder.context.best_reachability(&holders) != Reachability::Reachable {
+            if self.context.best_reachability(&holders) != Reachability::Reachable {
                 return Err(self.outage(&query.cache, &record));
             }
             Ok(self

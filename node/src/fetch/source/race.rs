@@ -21,8 +21,8 @@ use url::Url;
 
 use crate::api::diagnosis::MissReason;
 use crate::caches::Cache;
+use crate::cluster::member::Member;
 use crate::cluster::provenance::is_upstream;
-use crate::cluster::requests::finder::PathFinder;
 use crate::cluster::requests::nix_store_access::is_barred_from_stores;
 use crate::fetch::source::miss::Miss;
 use crate::fetch::source::public_caches::PublicCacheFinder;
@@ -44,7 +44,7 @@ mod splice;
 
 /// Decides whether the members that have a requested path can race, and against which public cache or upstream.
 pub(crate) struct RaceSourceFinder {
-    finder: Arc<PathFinder>,
+    member: Arc<Member>,
     queues: Arc<QueuePositions>,
     upstreams: Arc<UpstreamSource>,
     public_caches: PublicCacheFinder,
@@ -62,16 +62,16 @@ type SpeedMeterKey = (Option<Url>, HolderDistance);
 
 impl RaceSourceFinder {
     pub(crate) fn new(
-        finder: Arc<PathFinder>,
+        member: &Arc<Member>,
         queues: Arc<QueuePositions>,
         upstreams: Arc<UpstreamSource>,
     ) -> Self {
-        let local = Arc::clone(&finder.context.local);
+        let local = Arc::clone(&member.context.local);
         Self {
             public_caches: PublicCacheFinder::new(local, Arc::clone(&upstreams)),
             meters: Mutex::default(),
             served: Mutex::new(expiring_map(SERVED_FOR, SERVED_MAX)),
-            finder,
+            member: Arc::clone(member),
             queues,
             upstreams,
         }
@@ -132,7 +132,7 @@ impl RaceSourceFinder {
             .entry((public_cache.public_url().cloned(), distance))
             .or_insert_with(|| Arc::new(Mutex::new(SpeedMeter::new(distance, Instant::now()))));
         Some(RaceSides {
-            finder: Arc::clone(&self.finder),
+            member: Arc::clone(&self.member),
             queues: Arc::clone(&self.queues),
             members: Arc::clone(&path.nar),
             is_in_bucket: path.origin == Origin::S3,
@@ -157,13 +157,13 @@ impl RaceSourceFinder {
         if path.origin == Origin::S3 {
             return SourceTier::Origin;
         }
-        let tiers = self.finder.context.source_tiers(&path.nar.members());
+        let tiers = self.member.context.source_tiers(&path.nar.members());
         let nearest = tiers.into_iter().map(|(_, tier)| tier).min();
         nearest.unwrap_or(SourceTier::Paused)
     }
 
     fn is_from_upstream(&self, cache: &Cache, info: &PathInfo) -> bool {
-        self.upstreams.has_any_for(cache) && is_upstream(&self.finder.context.local, cache, info)
+        self.upstreams.has_any_for(cache) && is_upstream(&self.member.context.local, cache, info)
     }
 
     /// Records that a client on this machine has got the narinfo of a path.
@@ -225,7 +225,7 @@ impl RaceSourceFinder {
             Some(keys) => keys,
             None => {
                 let id = query.cache.settings.shared_as?;
-                let record = self.finder.find_announced(id, hash).await?;
+                let record = self.member.finder.find_announced(id, hash).await?;
                 self.public_caches.signing_keys_of(&record.info)
             }
         };
@@ -237,8 +237,8 @@ impl RaceSourceFinder {
         let Some(id) = cache.settings.shared_as else {
             return true;
         };
-        let finder = Arc::clone(&self.finder);
-        blocking(move || is_withdrawn(&finder, id, &hash)).await
+        let member = Arc::clone(&self.member);
+        blocking(move || is_withdrawn(&member, id, &hash)).await
     }
 
     /// Returns whether the path is removed, quarantined or private, which its public cache cannot know. A cache that is
@@ -247,19 +247,19 @@ impl RaceSourceFinder {
         let Some(id) = cache.settings.shared_as else {
             return true;
         };
-        let finder = Arc::clone(&self.finder);
+        let member = Arc::clone(&self.member);
         let info = info.clone();
         blocking(move || {
-            let privacy = &finder.context.local.privacy;
-            is_withdrawn(&finder, id, info.path.hash()) || privacy.now().of_path(&info).excludes(id)
+            let privacy = &member.context.local.privacy;
+            is_withdrawn(&member, id, info.path.hash()) || privacy.now().of_path(&info).excludes(id)
         })
         .await
     }
 }
 
 /// Returns whether the path is removed from the cache, or quarantined. This blocks the thread.
-fn is_withdrawn(finder: &PathFinder, cache: CacheId, hash: &StorePathHash) -> bool {
-    finder.is_hidden(cache, hash) || is_barred_from_stores(&finder.context.view, cache, hash)
+fn is_withdrawn(member: &Member, cache: CacheId, hash: &StorePathHash) -> bool {
+    member.finder.is_hidden(cache, hash) || is_barred_from_stores(&member.context.view, cache, hash)
 }
 
 fn is_in_cluster(path: &RemotePath) -> bool {

@@ -14,13 +14,13 @@ use tokio::time::timeout;
 use crate::api::ErrorKind;
 use crate::api::bucket::{BucketGcReply, BucketGcRequest};
 use crate::api::failure::Failure;
+use crate::bucket::SharedBucket;
 use crate::cluster::context::ClusterContext;
 use crate::cluster::paths::promises::bucket_copies::find_in_bucket;
-use crate::cluster::tasks::ClusterTasks;
 use crate::jobs::bucket::backlog::WriteError;
 use crate::jobs::bucket::check::{BucketChecker, bucket_failure, collection_failure};
 use crate::jobs::bucket::collect::journal_cache::JournalCache;
-use crate::jobs::bucket::collect::run::CollectError;
+use crate::jobs::bucket::collect::run::{CollectError, CollectionRun};
 use crate::jobs::bucket::uploader::BucketUploader;
 use crate::jobs::gc::collect::POLL_INTERVAL;
 use crate::jobs::gc::retention::ExpiredPathSet;
@@ -38,26 +38,29 @@ mod run;
 /// Only one run happens at a time. It deletes nothing unless the [`BucketChecker`] has confirmed that the S3 server
 /// keeps the guarantees that safe deletion relies on.
 pub(crate) struct BucketCollector {
-    pub(crate) writer: Arc<BucketUploader>,
+    context: ClusterContext,
+    bucket: Arc<SharedBucket>,
+    uploader: Arc<BucketUploader>,
     checker: Arc<BucketChecker>,
     history: Arc<GcHistory>,
-    tasks: ClusterTasks,
     /// A run holds this lock from start to end.
     journals: tokio::sync::Mutex<JournalCache>,
 }
 
 impl BucketCollector {
     pub(crate) fn new(
-        writer: Arc<BucketUploader>,
-        checker: Arc<BucketChecker>,
-        history: Arc<GcHistory>,
-        tasks: ClusterTasks,
+        context: &ClusterContext,
+        bucket: &Arc<SharedBucket>,
+        uploader: &Arc<BucketUploader>,
+        checker: &Arc<BucketChecker>,
+        history: &Arc<GcHistory>,
     ) -> Self {
         Self {
-            writer,
-            checker,
-            history,
-            tasks,
+            context: context.clone(),
+            bucket: Arc::clone(bucket),
+            uploader: Arc::clone(uploader),
+            checker: Arc::clone(checker),
+            history: Arc::clone(history),
             journals: Default::default(),
         }
     }
@@ -72,7 +75,7 @@ impl BucketCollector {
             return outcome;
         }
         self.history.record_bucket_run(outcome.as_ref());
-        let gc = &self.writer.context.local.metrics.gc;
+        let gc = &self.context.local.metrics.gc;
         match &outcome {
             Ok(reply) if reply.stops.is_empty() => gc.bucket_runs.inc(),
             _ => gc.bucket_failures.inc(),
@@ -87,8 +90,11 @@ impl BucketCollector {
     /// Queues the broken paths, whose packs are gone or damaged, for upload. Returns false if the search failed or this
     /// node has not opened its journal yet. The caller must then try again later.
     pub(super) async fn requeue_broken_paths(&self) -> bool {
-        let writer = &self.writer;
-        let broken = match run::find_broken_paths(writer, &mut *self.journals.lock().await).await {
+        let run = self.new_run(BucketGcRequest::default(), HashSet::new());
+        let broken = match run
+            .find_broken_paths(&mut *self.journals.lock().await)
+            .await
+        {
             Ok(broken) if broken.is_empty() => return true,
             Ok(broken) => broken,
             Err(error) => {
@@ -99,13 +105,23 @@ impl BucketCollector {
         // Looks the paths up, and records a data loss if one is not found in full. As a side effect, the lookup drops
         // vanished packs from this node's index of the bucket, which reveals paths that have lost only some chunks.
         let examined = &broken[..broken.len().min(EXAMINED_MAX)];
-        let found = find_in_bucket(&writer.context, examined.to_vec(), &mut BTreeSet::new()).await;
+        let found = find_in_bucket(&self.context, examined.to_vec(), &mut BTreeSet::new()).await;
         if found.is_ok_and(|found| found.len() < examined.len()) {
-            writer.bucket.record_loss().await;
+            self.bucket.record_loss().await;
         }
-        writer
-            .blocking(move |writer| writer.enqueue_lost(broken))
+        self.uploader
+            .blocking(move |uploader| uploader.enqueue_lost(broken))
             .await
+    }
+
+    fn new_run(&self, request: BucketGcRequest, gone: HashSet<RecordId>) -> CollectionRun<'_> {
+        CollectionRun {
+            context: &self.context,
+            bucket: &self.bucket,
+            uploader: &self.uploader,
+            request,
+            gone,
+        }
     }
 
     /// Reports what a collection would delete if the paths in `without` were gone. A path exists as long as a record in
@@ -115,8 +131,8 @@ impl BucketCollector {
         force: bool,
         without: ExpiredPathSet,
     ) -> Result<BucketGcReply, Failure> {
-        let gone = self.writer.blocking(move |writer| {
-            let ClusterContext { local, view, .. } = &writer.context;
+        let gone = self.context.blocking(move |context| {
+            let ClusterContext { local, view, .. } = context;
             let records = without.iter().filter_map(|(cache, path)| {
                 // Only a cache that is shared with the cluster has a cluster-wide id, and log records.
                 let id = local.caches.find(cache.as_str())?.settings.shared_as?;
@@ -136,7 +152,7 @@ impl BucketCollector {
         gone: HashSet<RecordId>,
     ) -> Result<BucketGcReply, Failure> {
         let started = Instant::now();
-        let bucket = &self.writer.bucket;
+        let bucket = &self.bucket;
         match timeout(PROBE_TIMEOUT, bucket.probe()).await {
             Err(_) => {
                 let name = &bucket.name;
@@ -153,16 +169,16 @@ impl BucketCollector {
         let (done, collected) = oneshot::channel();
         let collector = Arc::clone(self);
         // The run has its own task, so that it continues if the request is cancelled.
-        self.tasks.spawn(async move {
+        self.context.tasks.spawn(async move {
             let journals = &mut collector.journals.lock().await;
-            drop(done.send(run::collect(&collector.writer, journals, request, gone).await));
+            drop(done.send(collector.new_run(request, gone).collect(journals).await));
         });
         let collected = collected.await;
         let millis = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
         let conflict = match collected {
             Ok(Ok(reply)) => return Ok(BucketGcReply { millis, ..reply }),
             Ok(Err(error @ CollectError::NotReady)) => {
-                let write_error = self.writer.backlog.progress().error;
+                let write_error = self.uploader.backlog.progress().error;
                 write_error.unwrap_or_else(|| error.to_string())
             }
             Ok(Err(error @ CollectError::Behind(_))) => error.to_string(),
@@ -185,7 +201,7 @@ pub(super) struct PeriodicCollector {
 impl PeriodicCollector {
     pub(super) fn new(collector: &Arc<BucketCollector>) -> Self {
         Self {
-            due: Instant::now() + collector.writer.context.local.config.gc.interval,
+            due: Instant::now() + collector.context.local.config.gc.interval,
             collector: Arc::clone(collector),
         }
     }
@@ -200,7 +216,7 @@ impl Worker for PeriodicCollector {
 
     async fn step(&mut self) -> Result<Duration, Infallible> {
         let collector = &self.collector;
-        let context = &collector.writer.context;
+        let context = &collector.context;
         if !context.is_keeper() {
             collector.history.set_next_bucket_run(None);
             return Ok(until_next_second());

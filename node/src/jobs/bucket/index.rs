@@ -16,11 +16,13 @@ use attic_p2p::ids::NodeId;
 use attic_store::Backoff;
 use tokio::time::{Instant, timeout};
 
-use crate::bucket::ReadError;
 use crate::bucket::journals::PAGE_LEN;
 use crate::bucket::outage::BucketAccessKind;
+use crate::bucket::{ReadError, SharedBucket};
 use crate::cluster::context::ClusterContext;
 use crate::cluster::directory::events::ClusterEvent;
+use crate::cluster::member::Member;
+use crate::jobs::bucket::backlog::UploadBacklog;
 use crate::jobs::bucket::journal_logs::{JournalLogReader, KEEPERS_CONNECT_WITHIN, LogUpdateRoute};
 use crate::jobs::bucket::lost_paths::LostPathDetector;
 use crate::jobs::bucket::uploader::BucketUploader;
@@ -29,8 +31,9 @@ use crate::sys::worker::Worker;
 /// The worker that refreshes the index on every member with a bucket. If the bucket cannot be read, it records an
 /// outage and retries; it never fails itself.
 pub(super) struct BucketIndexer {
-    /// The state shared with the upload jobs. This worker uses its bucket, its cluster context and its retry backlog.
-    writer: Arc<BucketUploader>,
+    member: Arc<Member>,
+    bucket: Arc<SharedBucket>,
+    backlog: Arc<UploadBacklog>,
     logs: JournalLogReader,
     lost_paths: LostPathDetector,
     /// Whether the last refresh has left journal entries whose log segments are still to be read.
@@ -47,11 +50,17 @@ pub(super) struct BucketIndexer {
 }
 
 impl BucketIndexer {
-    pub(super) fn new(writer: &Arc<BucketUploader>) -> Self {
+    pub(super) fn new(
+        member: &Arc<Member>,
+        bucket: &Arc<SharedBucket>,
+        uploader: &Arc<BucketUploader>,
+    ) -> Self {
         Self {
-            writer: Arc::clone(writer),
-            logs: JournalLogReader::open(writer),
-            lost_paths: LostPathDetector::new(writer),
+            member: Arc::clone(member),
+            bucket: Arc::clone(bucket),
+            backlog: Arc::clone(&uploader.backlog),
+            logs: JournalLogReader::open(member, bucket, &uploader.backlog),
+            lost_paths: LostPathDetector::new(&member.context, bucket, uploader),
             has_more: false,
             listed_at: None,
             former_keepers: Vec::new(),
@@ -64,15 +73,14 @@ impl BucketIndexer {
     /// Returns how much longer a CI job can do without an index, because it is still connecting to the members, or
     /// because they bring it the logs and read the bucket for it. `None` means that it needs the index now.
     fn deferral(&self) -> Option<Duration> {
-        let BucketUploader {
-            bucket, context, ..
-        } = &*self.writer;
+        let bucket = &self.bucket;
+        let context = &self.member.context;
         if !bucket.is_index_deferred() || context.is_keeper() {
             return None;
         }
         let has_peers = !context.connected().is_empty();
         let is_catching_up =
-            has_peers && !context.view.has_caught_up() && !self.writer.paths.finder.has_synced();
+            has_peers && !context.view.has_caught_up() && !self.member.finder.has_synced();
         if is_catching_up || self.refresh_at.elapsed() < KEEPERS_CONNECT_WITHIN {
             return Some(KEEPERS_CONNECT_WITHIN / 10);
         }
@@ -89,9 +97,9 @@ impl BucketIndexer {
     async fn refresh(&mut self) -> Result<bool, ReadError> {
         if self.listed_at.is_some() && !self.has_more {
             // Announcements come in bursts, so the refresh waits for more. An index miss ends the wait.
-            let _ = timeout(REFRESH_PAUSE, self.writer.bucket.index_missed.notified()).await;
+            let _ = timeout(REFRESH_PAUSE, self.bucket.index_missed.notified()).await;
         }
-        let keepers = other_keepers(&self.writer.context);
+        let keepers = other_keepers(&self.member.context);
         // The sample of uploaded paths is taken first, so that the refresh finds them all unless some are lost.
         let sample = self.lost_paths.take_sample(keepers.clone()).await;
         self.index_packs(&keepers).await?;
@@ -110,10 +118,10 @@ impl BucketIndexer {
     /// Indexes the packs that new journal entries name, and queues the entries' segments in `logs`. If a listing of all
     /// packs is due, that replaces reading the entries, and `logs` gets their segments later.
     async fn index_packs(&mut self, keepers: &[NodeId]) -> Result<(), ReadError> {
-        let bucket = &self.writer.bucket;
-        let list_every = self.writer.blocking(list_every).await;
+        let bucket = &self.bucket;
+        let list_every = self.member.context.blocking(list_every).await;
         let begun = Instant::now();
-        let former_keepers = self.writer.context.view.former_keepers();
+        let former_keepers = self.member.context.view.former_keepers();
         if self.listed_at.is_some_and(|at| at.elapsed() < list_every)
             && former_keepers == self.former_keepers
         {
@@ -134,14 +142,14 @@ impl BucketIndexer {
 
     /// Records that the bucket has responded, which ends an outage and makes failed uploads due.
     fn record_success(&mut self) {
-        let bucket = &self.writer.bucket;
+        let bucket = &self.bucket;
         let outage = &bucket.outage;
         outage.record_success(&bucket.name, BucketAccessKind::Read);
         if std::mem::take(&mut self.failures) > 0 {
-            self.writer.backlog.retry_now();
+            self.backlog.retry_now();
         }
         // The index may have gained NARs, for which the bucket is now a source.
-        let events = &self.writer.context.events;
+        let events = &self.member.context.events;
         events.send(ClusterEvent::HoldersChanged);
     }
 }
@@ -157,18 +165,18 @@ impl Worker for BucketIndexer {
         if let Some(pause) = self.deferral() {
             return Ok(pause);
         }
-        if self.writer.bucket.is_index_deferred() {
-            self.writer.bucket.request_index();
+        if self.bucket.is_index_deferred() {
+            self.bucket.request_index();
         }
         let mut pause = POLL_EVERY;
         let is_poll_due = self.poll_at <= Instant::now()
-            && LogUpdateRoute::current(&self.writer.context) == LogUpdateRoute::Bucket;
+            && LogUpdateRoute::current(&self.member.context) == LogUpdateRoute::Bucket;
         if self.refresh_at <= Instant::now() || is_poll_due {
             self.poll_at = Instant::now() + POLL_EVERY;
             let outcome = self.refresh().await;
             self.has_more = matches!(outcome, Ok(true));
-            let bucket = &self.writer.bucket;
-            let view = &self.writer.context.view;
+            let bucket = &self.bucket;
+            let view = &self.member.context.view;
             // While more segments are to come, the local logs count as incomplete.
             view.replica().set_reading_bucket(self.has_more);
             if !self.has_more {
@@ -198,7 +206,7 @@ impl Worker for BucketIndexer {
         if let Some(until_poll) = self.poll_at.checked_duration_since(Instant::now()) {
             pause = pause.min(until_poll);
         }
-        if self.writer.bucket.losses.has_loss() {
+        if self.bucket.losses.has_loss() {
             pause = pause.min(COUNT_LOST_EVERY);
         }
         Ok(pause)
@@ -209,18 +217,18 @@ impl Worker for BucketIndexer {
         if self.listed_at.is_none() && self.failures > 0 {
             return std::future::pending().await;
         }
-        self.writer.bucket.refresh_due.notified().await;
+        self.bucket.refresh_due.notified().await;
         self.refresh_at = Instant::now();
     }
 }
 
 /// Returns the interval between listings of all packs. A keeper must notice lost packs while members can still supply
 /// their paths, so it lists more often: it waits one `REFRESH_EVERY` per page (S3 request) of the listing. Blocks.
-fn list_every(writer: &BucketUploader) -> Duration {
-    if !writer.context.is_keeper() {
+fn list_every(context: &ClusterContext) -> Duration {
+    let Some(bucket) = context.bucket.as_ref().filter(|_| context.is_keeper()) else {
         return LIST_EVERY;
-    }
-    let pages = 1 + writer.bucket.index().packs().len() / PAGE_LEN;
+    };
+    let pages = 1 + bucket.index().packs().len() / PAGE_LEN;
     LIST_EVERY.min(REFRESH_EVERY.saturating_mul(pages as u32))
 }
 

@@ -17,12 +17,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::bucket::journals::{PAGE_LEN, entry_number, find_journal_end, list_entries_after};
 use crate::bucket::{SharedBucket, listing_order};
-use crate::cluster::caches::configs::CacheConfigWriter;
 use crate::cluster::context::ClusterContext;
-use crate::cluster::directory::view::DirectoryView;
-use crate::cluster::files::ClusterFiles;
-use crate::cluster::log_writer::{HasLogWriter, LogWriter};
-use crate::cluster::membership::members::MembershipState;
 use crate::jobs::bucket::backlog::{RETRY_BACKOFF, UploadBacklog, WriteError};
 use crate::local_node::LocalNode;
 use crate::sys::log::chain;
@@ -34,10 +29,7 @@ use crate::sys::task::blocking;
 /// No object key is written twice. A reference is never written before the log segment with its record. Nothing is
 /// written to a bucket that may not be the cluster's.
 pub(crate) struct JournalWriter {
-    local: Arc<LocalNode>,
-    view: DirectoryView,
-    members: Arc<MembershipState>,
-    log: Arc<LogWriter>,
+    context: ClusterContext,
     identity: Identity,
     /// The number of the next entry.
     next: u64,
@@ -67,14 +59,12 @@ impl JournalWriter {
     /// Retries `open` until the bucket responds and may be written. `s3 adopt` permits a new bucket and ends the pause.
     pub(crate) async fn open_with_retry(
         context: &ClusterContext,
-        members: &Arc<MembershipState>,
-        log: &Arc<LogWriter>,
         bucket: &Arc<SharedBucket>,
         backlog: &UploadBacklog,
     ) -> Self {
         let mut failures = 0;
         loop {
-            let error = match Self::open(context, members, log, bucket).await {
+            let error = match Self::open(context, bucket).await {
                 Ok(journal) => return journal,
                 Err(error) => error,
             };
@@ -88,20 +78,18 @@ impl JournalWriter {
     /// checks that the bucket is the cluster's and whether it has lost data, and resumes from the saved log positions.
     async fn open(
         context: &ClusterContext,
-        members: &Arc<MembershipState>,
-        log: &Arc<LogWriter>,
         bucket: &Arc<SharedBucket>,
     ) -> Result<Self, WriteError> {
         let ClusterContext { local, view, .. } = context;
-        let files = members.files.clone();
+        let files = context.members.files.clone();
         let saved = blocking(move || files.list(POSITION_FILE)).await;
         let mut lines = saved.lines();
         let last_saved = lines.next();
         let end = find_journal_end(&*bucket.remote, &view.me, last_saved).await?;
-        let has_genesis = has_genesis(local, members).await?;
+        let has_genesis = has_genesis(context).await?;
         if !has_genesis
             && end.last.is_none()
-            && !may_fill(view, log, bucket, last_saved.is_some()).await
+            && !may_fill(context, bucket, last_saved.is_some()).await
         {
             return Err(WriteError::OtherBucket);
         }
@@ -114,7 +102,7 @@ impl JournalWriter {
             bucket.record_loss().await;
         }
         if !has_genesis {
-            put_genesis(local, members).await?;
+            put_genesis(context).await?;
         }
         bucket
             .blocking(|bucket| bucket.losses.record_objects_found())
@@ -133,10 +121,7 @@ impl JournalWriter {
         // The bucket's health checks request `own_entry`, to notice if the bucket is emptied.
         bucket.own_entry.lock().clone_from(&end.last);
         Ok(Self {
-            local: Arc::clone(local),
-            view: view.clone(),
-            members: Arc::clone(members),
-            log: Arc::clone(log),
+            context: context.clone(),
             identity: local.identity(),
             next: number.saturating_add(1),
             journaled: journaled.collect(),
@@ -154,10 +139,10 @@ impl JournalWriter {
     /// Counts the next page of the journal's entries, or all of them if the bucket has lost data. If entries are
     /// missing, the next write journals all logs again. It also restores a missing genesis object.
     pub(super) async fn check(&mut self, bucket: &SharedBucket) -> Result<(), BucketError> {
-        if !has_genesis(&self.local, &self.members).await? {
-            put_genesis(&self.local, &self.members).await?;
+        if !has_genesis(&self.context).await? {
+            put_genesis(&self.context).await?;
         }
-        let me = self.view.me;
+        let me = self.context.me;
         let signs = bucket.losses.sign_count();
         let has_new_sign = signs != self.checked_signs;
         if has_new_sign {
@@ -205,7 +190,7 @@ impl JournalWriter {
     ) -> Result<bool, WriteError> {
         let before = self.next;
         loop {
-            let view = self.view.clone();
+            let view = self.context.view.clone();
             let journaled = self.journaled.clone();
             let unjournaled =
                 blocking(move || view.unjournaled_segments(&journaled, SEGMENTS_LEN_MAX)).await;
@@ -220,13 +205,13 @@ impl JournalWriter {
             }
             let entry = JournalEntry {
                 cluster: bucket.cluster,
-                keeper: self.view.me,
+                keeper: self.context.me,
                 references: batch,
                 segments: unjournaled.segments,
             };
             let bytes = Bytes::from(Signed::new(entry, &self.identity).encode());
             let key = retry_under_new_key(|_| {
-                let key = entry_key(&self.view.me, self.next, u32::from_le_bytes(random()));
+                let key = entry_key(&self.context.me, self.next, u32::from_le_bytes(random()));
                 self.next += 1;
                 let bytes = bytes.clone();
                 async move { bucket.remote.put(&key, bytes).await.map(|()| key) }
@@ -235,23 +220,23 @@ impl JournalWriter {
             self.entry_count += 1;
             bucket.own_entry.lock().get_or_insert_with(|| key.clone());
             self.journaled = unjournaled.journaled;
-            self.save(&self.members.files, &key).await;
+            self.save(&key).await;
             if unjournaled.is_complete && references.is_empty() {
                 break;
             }
         }
-        let view = self.view.clone();
-        let log = Arc::clone(&self.log);
         let journaled = self.journaled.clone();
-        blocking(move || announce_escrows(&view, &log, &journaled)).await;
+        let announce = move |context: &ClusterContext| announce_escrows(context, &journaled);
+        self.context.blocking(announce).await;
         Ok(self.next > before)
     }
 
     /// Saves the journal's position on the local disk. If that file is lost, the logs are journaled again.
-    async fn save(&self, files: &ClusterFiles, last: &str) {
+    async fn save(&self, last: &str) {
         let logs = self.journaled.iter();
         let lines: String = logs.map(|(node, seq)| format!("{node} {seq}\n")).collect();
         let text = format!("{last}\n{lines}{ENTRY_COUNT_PREFIX}{}\n", self.entry_count);
+        let files = &self.context.members.files;
         if let Err(error) = files.save_text(POSITION_FILE, text).await {
             tracing::warn!(cause = chain(&error), "cannot save the journal position");
         }
@@ -260,8 +245,8 @@ impl JournalWriter {
 
 /// Announces each cache's newest escrow record as durable, once it is `journaled`. A rebuild needs that record to read
 /// a private cache. Blocks.
-fn announce_escrows(view: &DirectoryView, log: &LogWriter, journaled: &BTreeMap<NodeId, u64>) {
-    let dots: Vec<RecordId> = view.with_directory(|directory| {
+fn announce_escrows(context: &ClusterContext, journaled: &BTreeMap<NodeId, u64>) {
+    let dots: Vec<RecordId> = context.view.with_directory(|directory| {
         directory
             .caches()
             .into_iter()
@@ -270,30 +255,24 @@ fn announce_escrows(view: &DirectoryView, log: &LogWriter, journaled: &BTreeMap<
             .filter(|dot| !directory.is_durable(*dot))
             .collect()
     });
-    log.append_durable(&dots);
+    context.log.append_durable(&dots);
 }
 
 /// Returns whether a bucket without the cluster's objects may be written: if it is the same one as before, emptied, or
 /// the first (this node has not written and no path is durable). Any other may be the result of a mistyped name.
-async fn may_fill(
-    view: &DirectoryView,
-    log: &Arc<LogWriter>,
-    bucket: &SharedBucket,
-    has_written: bool,
-) -> bool {
+async fn may_fill(context: &ClusterContext, bucket: &SharedBucket, has_written: bool) -> bool {
     if let Some(is_same) = bucket.losses.is_same_bucket() {
         return is_same;
     }
     // The logs tell a new keeper whether the cluster has a bucket already.
-    while view.sync_state() == LogSyncState::CatchingUp {
+    while context.view.sync_state() == LogSyncState::CatchingUp {
         sleep(RETRY_BACKOFF.first).await;
     }
     if has_written {
         return false;
     }
-    let view = view.clone();
-    log.blocking(move |_| view.paths_made_durable().next().is_none())
-        .await
+    let is_first = context.blocking(|context| context.view.paths_made_durable().next().is_none());
+    is_first.await
 }
 
 /// Fails if the server lists objects out of order, because no cluster could be restored from such a server.
@@ -312,24 +291,19 @@ async fn check_listing_order(local: &LocalNode) -> Result<(), WriteError> {
         })
 }
 
-async fn has_genesis(local: &LocalNode, members: &MembershipState) -> Result<bool, BucketError> {
-    let genesis = members.genesis();
-    let Some((root, _)) = local.open_bucket("") else {
+async fn has_genesis(context: &ClusterContext) -> Result<bool, BucketError> {
+    let genesis = context.members.genesis();
+    let Some((root, _)) = context.local.open_bucket("") else {
         return Ok(false);
     };
     let found = root.head(&genesis_key(&genesis.cluster_id())).await?;
     Ok(found.is_some())
 }
 
-/// Marks the bucket as the cluster's, for `s3 adopt`.
-pub(crate) async fn write_genesis(configs: &CacheConfigWriter) -> Result<(), BucketError> {
-    put_genesis(&configs.local, &configs.members).await
-}
-
 /// Writes the genesis, by which keepers and a rebuild recognize the bucket. All write the same bytes.
-async fn put_genesis(local: &LocalNode, members: &MembershipState) -> Result<(), BucketError> {
-    let genesis = members.genesis();
-    if let Some((root, _)) = local.open_bucket("") {
+pub(crate) async fn put_genesis(context: &ClusterContext) -> Result<(), BucketError> {
+    let genesis = context.members.genesis();
+    if let Some((root, _)) = context.local.open_bucket("") {
         root.put(&genesis_key(&genesis.cluster_id()), genesis.encode().into())
             .await?;
     }

@@ -16,14 +16,17 @@ use attic_p2p::segment::Segment;
 use attic_store::bucket::BucketError;
 use tokio::time::{Instant, sleep, timeout_at};
 
+use crate::bucket::SharedBucket;
 use crate::bucket::journals::entry_number;
 use crate::bucket::refresh::{JournalSpan, SAMPLE_LEN};
 use crate::cluster::context::ClusterContext;
 use crate::cluster::files::ClusterFiles;
+use crate::cluster::member::Member;
+use crate::jobs::bucket::backlog::UploadBacklog;
 use crate::jobs::bucket::missing_segments::MissingSegments;
-use crate::jobs::bucket::uploader::BucketUploader;
 use crate::sys::file::{FileError, make_dir};
 use crate::sys::log::chain;
+use crate::sys::task::blocking;
 
 /// The way by which new log records of the other keepers reach this node.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -64,7 +67,9 @@ impl LogUpdateRoute {
 /// Passes log segments from the journals to the replica, for the `BucketIndexer`. A position is saved only once the
 /// logs on disk have all segments up to it.
 pub(super) struct JournalLogReader {
-    writer: Arc<BucketUploader>,
+    member: Arc<Member>,
+    bucket: Arc<SharedBucket>,
+    backlog: Arc<UploadBacklog>,
     opened_at: Instant,
     /// For each keeper, the key of the last entry whose segments are in the logs or in `missing`.
     positions: BTreeMap<NodeId, String>,
@@ -88,15 +93,21 @@ struct FormerJournal {
 }
 
 impl JournalLogReader {
-    pub(super) fn open(writer: &Arc<BucketUploader>) -> Self {
-        let saved: BTreeMap<NodeId, String> = writer
-            .files
+    pub(super) fn open(
+        member: &Arc<Member>,
+        bucket: &Arc<SharedBucket>,
+        backlog: &Arc<UploadBacklog>,
+    ) -> Self {
+        let files = &member.context.members.files;
+        let saved: BTreeMap<NodeId, String> = files
             .list(POSITIONS_FILE)
             .lines()
             .filter_map(|key| Some((parse_entry_key(key)?.0, key.to_owned())))
             .collect();
         Self {
-            writer: Arc::clone(writer),
+            member: Arc::clone(member),
+            bucket: Arc::clone(bucket),
+            backlog: Arc::clone(backlog),
             opened_at: Instant::now(),
             positions: saved.clone(),
             unconfirmed: BTreeMap::new(),
@@ -111,7 +122,7 @@ impl JournalLogReader {
     /// Queues the segments of the entries that follow `span.after`. The position advances only if it has reached that.
     pub(super) fn add(&mut self, span: JournalSpan) {
         for segment in decode(span.segments) {
-            self.missing.add(&self.writer.context.view, &segment);
+            self.missing.add(&self.member.context.view, &segment);
             self.has_unapplied = true;
         }
         if self.positions.get(&span.keeper) >= span.after.as_ref() {
@@ -122,9 +133,9 @@ impl JournalLogReader {
     /// Advances the positions of the keepers with which a comparison of logs has completed.
     pub(super) fn confirm_positions(&mut self) {
         for (keeper, end) in std::mem::take(&mut self.unconfirmed) {
-            if self.writer.context.view.replica().has_compared(keeper) {
+            if self.member.context.view.replica().has_compared(keeper) {
                 self.advance(keeper, end);
-            } else if self.writer.context.is_connected(&keeper) {
+            } else if self.member.context.is_connected(&keeper) {
                 self.unconfirmed.insert(keeper, end);
             }
         }
@@ -136,8 +147,8 @@ impl JournalLogReader {
         keepers: &[NodeId],
         former_keepers: &[NodeId],
     ) -> Result<bool, BucketError> {
-        let context = &self.writer.context;
-        if !self.writer.paths.finder.has_synced() {
+        let context = &self.member.context;
+        if !self.member.finder.has_synced() {
             // This node has just started. It waits for the keepers to connect, which is cheaper than reading journals.
             let awaited = context.view.other_keepers_with_bucket();
             let connected = context
@@ -146,22 +157,20 @@ impl JournalLogReader {
             let _ = timeout_at(self.opened_at + KEEPERS_CONNECT_WITHIN, connected).await;
         }
         self.confirm_positions();
-        let route = LogUpdateRoute::current(&self.writer.context);
+        let route = LogUpdateRoute::current(&self.member.context);
         let has_more = self.catch_up(keepers, route).await?;
         Ok(self.read_former_journals(former_keepers).await? || has_more)
     }
 
     /// Reads the next entries of the journals of former `keepers`. Returns whether there may be more.
     async fn read_former_journals(&mut self, keepers: &[NodeId]) -> Result<bool, BucketError> {
-        let writer = Arc::clone(&self.writer);
-        let BucketUploader {
-            bucket, context, ..
-        } = &*writer;
+        let bucket = Arc::clone(&self.bucket);
+        let context = self.member.context.clone();
         let view = &context.view;
         // A member can become a keeper again, and continue its journal.
         let finished = &bucket.finished_journals;
         finished.lock().retain(|node| keepers.contains(node));
-        if !context.is_keeper() || view.is_temporary(context.me) {
+        if !context.is_keeper() || context.is_ci_job {
             return Ok(false);
         }
         for &keeper in keepers {
@@ -187,12 +196,11 @@ impl JournalLogReader {
                 former.position = Some(span.last);
                 return Ok(true);
             }
-            former.missing.apply(view, &writer.log).await;
+            former.missing.apply(view, &context.log).await;
             let written = std::mem::take(&mut former.written);
-            writer
-                .blocking(|writer| writer.paths.provenance.trust_written(written))
-                .await;
-            writer.backlog.retry_now();
+            let provenance = Arc::clone(&self.member.provenance);
+            blocking(move || provenance.trust_written(written)).await;
+            self.backlog.retry_now();
             if former.missing.drop_arrived(view) == 0
                 && let Some(end) = former.position.take()
             {
@@ -210,11 +218,10 @@ impl JournalLogReader {
         keepers: &[NodeId],
         route: LogUpdateRoute,
     ) -> Result<bool, BucketError> {
-        let writer = Arc::clone(&self.writer);
-        let context = &writer.context;
+        let context = self.member.context.clone();
         let mut has_more = false;
         for &keeper in keepers {
-            let end = writer.bucket.journal_end(&keeper);
+            let end = self.bucket.journal_end(&keeper);
             if self.positions.get(&keeper) > end.as_ref() {
                 // The journal ends before the saved position, so it is a different journal.
                 self.positions.remove(&keeper);
@@ -241,7 +248,7 @@ impl JournalLogReader {
                 self.positions
                     .extend(position.clone().map(|key| (keeper, key)));
             }
-            let read = writer.bucket.read_skipped_entries(keeper, position, None);
+            let read = self.bucket.read_skipped_entries(keeper, position, None);
             if let Some(span) = read.await? {
                 // The local logs count as incomplete until the indexer has read the rest.
                 context.view.replica().set_reading_bucket(true);
@@ -251,7 +258,7 @@ impl JournalLogReader {
         }
         // If all keepers are connected, they send these segments themselves, so none has to be applied here.
         if self.has_unapplied && keepers.iter().any(|keeper| !context.is_connected(keeper)) {
-            self.missing.apply(&context.view, &writer.log).await;
+            self.missing.apply(&context.view, &context.log).await;
             self.has_unapplied = false;
         }
         Ok(has_more)
@@ -264,9 +271,8 @@ impl JournalLogReader {
         keeper: NodeId,
         end: &str,
     ) -> Result<Option<String>, BucketError> {
-        let BucketUploader {
-            bucket, context, ..
-        } = &*self.writer;
+        let bucket = &self.bucket;
+        let context = &self.member.context;
         let deadline = Instant::now() + LOGS_ARRIVE_WITHIN;
         while !context.view.has_caught_up()
             && !context.connected().is_empty()
@@ -293,7 +299,7 @@ impl JournalLogReader {
 
     /// Saves the positions, once the logs on disk are complete up to them.
     pub(super) async fn save(&mut self) {
-        if self.missing.drop_arrived(&self.writer.context.view) > 0
+        if self.missing.drop_arrived(&self.member.context.view) > 0
             || self.positions == self.saved
             || Instant::now() < self.save_at
         {
@@ -301,10 +307,9 @@ impl JournalLogReader {
         }
         self.save_at = Instant::now() + SAVE_EVERY;
         let positions = self.positions.clone();
-        let saved = self.writer.blocking(move |writer| {
-            let BucketUploader { files, context, .. } = writer;
+        let saved = self.member.context.blocking(move |context| {
             context.view.sync_logs().map_err(|error| chain(&error))?;
-            save_positions(files, &positions).map_err(|error| chain(&error))
+            save_positions(&context.members.files, &positions).map_err(|error| chain(&error))
         });
         match saved.await {
             Ok(()) => self.saved.clone_from(&self.positions),
@@ -316,10 +321,10 @@ impl JournalLogReader {
     /// comparison that begins now brings all segments up to `end`.
     async fn compare_with(&mut self, keeper: NodeId, end: String) {
         self.unconfirmed.insert(keeper, end);
-        let view = &self.writer.context.view;
+        let view = &self.member.context.view;
         view.replica().request_comparison(keeper);
         // The replica starts the comparison only when it next handles an input, so it is given an empty one.
-        self.writer.log.apply_segments(Vec::new()).await;
+        self.member.context.log.apply_segments(Vec::new()).await;
     }
 
     fn advance(&mut self, keeper: NodeId, to: String) {

@@ -12,12 +12,16 @@ use attic_p2p::copies::LogSyncState;
 use attic_p2p::ids::{NodeId, RecordId};
 use tokio::time::Instant;
 
+use crate::bucket::SharedBucket;
+use crate::cluster::context::ClusterContext;
 use crate::jobs::bucket::uploader::BucketUploader;
 use crate::sys::worker::CpuShare;
 
 /// Checks samples of durable records against the bucket's index. The `BucketIndexer` calls it at each refresh.
 pub(super) struct LostPathDetector {
-    writer: Arc<BucketUploader>,
+    context: ClusterContext,
+    bucket: Arc<SharedBucket>,
+    uploader: Arc<BucketUploader>,
     /// The number of the last segment of each keeper's log that was sampled.
     sampled: BTreeMap<NodeId, u64>,
     /// How many packs had vanished (gone, and not deleted by this node) when all records were last scanned.
@@ -32,9 +36,15 @@ pub(super) struct RecordSample {
 }
 
 impl LostPathDetector {
-    pub(super) fn new(writer: &Arc<BucketUploader>) -> Self {
+    pub(super) fn new(
+        context: &ClusterContext,
+        bucket: &Arc<SharedBucket>,
+        uploader: &Arc<BucketUploader>,
+    ) -> Self {
         Self {
-            writer: Arc::clone(writer),
+            context: context.clone(),
+            bucket: Arc::clone(bucket),
+            uploader: Arc::clone(uploader),
             sampled: BTreeMap::new(),
             vanished_at_last_scan: 0,
             next_count_at: Instant::now(),
@@ -46,9 +56,9 @@ impl LostPathDetector {
     /// them too, because another keeper may have moved their NARs to new packs.
     pub(super) async fn take_sample(&mut self, keepers: Vec<NodeId>) -> RecordSample {
         let mut records = self.sample_durable(keepers).await;
-        let vanished = self.writer.bucket.losses.vanished_packs();
+        let vanished = self.bucket.losses.vanished_packs();
         if vanished != self.vanished_at_last_scan {
-            records.extend(self.writer.blocking(sample_missing).await);
+            records.extend(self.context.blocking(sample_missing).await);
         }
         RecordSample { records, vanished }
     }
@@ -57,28 +67,29 @@ impl LostPathDetector {
     pub(super) async fn check_sample(&mut self, sample: RecordSample) {
         let RecordSample { records, vanished } = sample;
         self.vanished_at_last_scan = vanished;
-        if self.writer.bucket.losses.has_loss() || records.is_empty() {
+        if self.bucket.losses.has_loss() || records.is_empty() {
             return;
         }
         let is_any_missing = self
-            .writer
-            .blocking(move |writer| records.into_iter().any(|dot| is_missing(writer, dot)));
+            .context
+            .blocking(move |context| records.into_iter().any(|dot| is_missing(context, dot)));
         if is_any_missing.await {
-            self.writer.bucket.record_loss().await;
+            self.bucket.record_loss().await;
         }
     }
 
     /// Counts the missing paths if a loss is suspected and the index was rebuilt from a full listing since the last
     /// sign. A keeper also queues them for upload. The pause until the next count grows with this one's time.
     pub(super) async fn count_missing(&mut self) {
-        let losses = &self.writer.bucket.losses;
+        let losses = &self.bucket.losses;
         let begun = Instant::now();
         if !losses.is_suspected() || !losses.is_index_current() || begun < self.next_count_at {
             return;
         }
-        let count = |writer: &BucketUploader| {
-            let view = &writer.context.view;
-            let losses = &writer.bucket.losses;
+        let view = self.context.view.clone();
+        let bucket = Arc::clone(&self.bucket);
+        let count = move |uploader: &BucketUploader| {
+            let losses = &bucket.losses;
             let signs = losses.sign_count();
             let missing: Vec<_> = view.paths_missing_in_bucket().collect();
             let named = missing
@@ -89,10 +100,10 @@ impl LostPathDetector {
             losses.record_missing_paths(signs, missing.len() as u64, named.collect());
             // If another sign came during the count, the index is out of date, and the uploads wait for the next count.
             if losses.sign_count() == signs && losses.is_index_current() {
-                writer.enqueue_lost(missing);
+                uploader.enqueue_lost(missing);
             }
         };
-        self.writer.blocking(count).await;
+        self.uploader.blocking(count).await;
         self.next_count_at = Instant::now() + CpuShare::Unhurried.pause_after(begun.elapsed());
     }
 
@@ -100,8 +111,8 @@ impl LostPathDetector {
     /// find that record, the keeper writes to another bucket, as during a move.
     async fn sample_durable(&mut self, keepers: Vec<NodeId>) -> Vec<RecordId> {
         let mut sampled = std::mem::take(&mut self.sampled);
-        let sample = move |writer: &BucketUploader| {
-            let view = &writer.context.view;
+        let sample = move |context: &ClusterContext| {
+            let view = &context.view;
             let mut samples = Vec::new();
             for keeper in keepers {
                 let last = view.directory().seq(keeper);
@@ -111,17 +122,17 @@ impl LostPathDetector {
             }
             (sampled, samples)
         };
-        let (sampled, samples) = self.writer.blocking(sample).await;
+        let (sampled, samples) = self.context.blocking(sample).await;
         self.sampled = sampled;
         samples
     }
 }
 
 /// Scans all records, and returns some durable ones whose NAR is missing from the index.
-fn sample_missing(writer: &BucketUploader) -> Vec<RecordId> {
-    let records = writer.context.view.live_records().into_iter();
+fn sample_missing(context: &ClusterContext) -> Vec<RecordId> {
+    let records = context.view.live_records().into_iter();
     records
-        .filter(|(dot, is_durable)| *is_durable && is_missing(writer, *dot))
+        .filter(|(dot, is_durable)| *is_durable && is_missing(context, *dot))
         .map(|(dot, _)| dot)
         .take(SAMPLED_MISSING_MAX)
         .collect()
@@ -129,13 +140,16 @@ fn sample_missing(writer: &BucketUploader) -> Vec<RecordId> {
 
 /// Returns whether a durable record's NAR is missing from the index. It returns false while logs are still arriving,
 /// because they may show that the path was removed on purpose. Blocks on the disk.
-fn is_missing(writer: &BucketUploader, dot: RecordId) -> bool {
-    let view = &writer.context.view;
+fn is_missing(context: &ClusterContext, dot: RecordId) -> bool {
+    let view = &context.view;
+    let Some(bucket) = &context.bucket else {
+        return false;
+    };
     view.sync_state() != LogSyncState::CatchingUp
         && view.liveness(dot) == RecordLiveness::Durable
         && view
             .path_at(dot)
-            .is_some_and(|record| !writer.bucket.has(&record.manifest))
+            .is_some_and(|record| !bucket.has(&record.manifest))
 }
 
 /// The number of missing paths that `status` names.

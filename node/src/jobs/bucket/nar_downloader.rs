@@ -11,6 +11,7 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
+use crate::cluster::context::ClusterContext;
 use crate::cluster::directory::view::PathKey;
 use crate::fetch::source::cluster_path::ClusterPathFetcher;
 use crate::jobs::bucket::backlog::UploadBacklog;
@@ -18,6 +19,7 @@ use crate::sys::task::{blocking, joined};
 
 /// The downloads that the `WriteBehindWorker` has started, at most one for each path. Dropping it cancels them.
 pub(super) struct NarDownloader {
+    context: ClusterContext,
     source: Arc<ClusterPathFetcher>,
     backlog: Arc<UploadBacklog>,
     tasks: JoinSet<()>,
@@ -26,10 +28,15 @@ pub(super) struct NarDownloader {
 }
 
 impl NarDownloader {
-    pub(super) fn new(source: Arc<ClusterPathFetcher>, backlog: Arc<UploadBacklog>) -> Self {
+    pub(super) fn new(
+        context: &ClusterContext,
+        source: &Arc<ClusterPathFetcher>,
+        backlog: &Arc<UploadBacklog>,
+    ) -> Self {
         Self {
-            source,
-            backlog,
+            context: context.clone(),
+            source: Arc::clone(source),
+            backlog: Arc::clone(backlog),
             tasks: JoinSet::new(),
             paths: Arc::default(),
             permits: Arc::new(Semaphore::new(RUNNING_MAX)),
@@ -49,13 +56,13 @@ impl NarDownloader {
         if !self.paths.lock().insert(key) {
             return;
         }
+        let view = self.context.view.clone();
         let source = Arc::clone(&self.source);
         let backlog = Arc::clone(&self.backlog);
         let paths = Arc::clone(&self.paths);
         let permits = Arc::clone(&self.permits);
         self.tasks.spawn(async move {
             let _permit = permits.acquire().await;
-            let view = source.context.view.clone();
             let record = blocking(move || view.path(key.0, &key.1));
             let has_failed = match record.await {
                 Some(record) => !download(&source, Arc::new(record)).await,

@@ -26,7 +26,6 @@ use crate::cluster::context::ClusterContext;
 use crate::cluster::files::ClusterFiles;
 use crate::cluster::network::request::ReportDamagedPacks;
 use crate::jobs::bucket::collect::BucketCollector;
-use crate::jobs::bucket::uploader::BucketUploader;
 use crate::sys::file::FileError;
 use crate::sys::log::chain;
 use crate::sys::task::blocking;
@@ -34,6 +33,8 @@ use crate::sys::worker::Worker;
 
 /// The worker that verifies and repairs packs on a keeper. On any other member it reports damage to a keeper.
 pub(super) struct BucketScrubber {
+    context: ClusterContext,
+    bucket: Arc<SharedBucket>,
     collector: Arc<BucketCollector>,
     schedule: ScrubSchedule,
     /// The number of vanished packs when the journals were last searched for their paths.
@@ -41,12 +42,17 @@ pub(super) struct BucketScrubber {
 }
 
 impl BucketScrubber {
-    pub(super) fn new(collector: &Arc<BucketCollector>) -> Self {
-        let writer = &collector.writer;
-        let s3 = writer.context.local.config.s3.as_ref();
+    pub(super) fn new(
+        context: &ClusterContext,
+        bucket: &Arc<SharedBucket>,
+        collector: &Arc<BucketCollector>,
+    ) -> Self {
+        let s3 = context.local.config.s3.as_ref();
         let period = s3.map(|s3| s3.scrub_period);
         Self {
-            schedule: ScrubSchedule::resume(period.unwrap_or_default(), &writer.files),
+            schedule: ScrubSchedule::resume(period.unwrap_or_default(), &context.members.files),
+            context: context.clone(),
+            bucket: Arc::clone(bucket),
             collector: Arc::clone(collector),
             vanished: 0,
         }
@@ -61,8 +67,8 @@ impl Worker for BucketScrubber {
     }
 
     async fn step(&mut self) -> Result<Duration, FileError> {
-        let BucketUploader { files, context, .. } = &*self.collector.writer;
-        let shared = &self.collector.writer.bucket;
+        let context = &self.context;
+        let shared = &self.bucket;
         shared.wait_for_first_listing().await;
         // If nobody has confirmed a pack's damage in time, downloads may use its copies of chunks again.
         for pack in shared.damage().take_expired_suspicions() {
@@ -83,7 +89,7 @@ impl Worker for BucketScrubber {
         let examined = shared.verify_suspects().await;
         let mut saved = Ok(());
         if shared.damage().suspects.is_empty() {
-            saved = self.schedule.save(files).await;
+            saved = self.schedule.save(&context.members.files).await;
         }
         let vanished = shared.losses.vanished_packs();
         if vanished != self.vanished && self.collector.requeue_broken_paths().await {
@@ -104,7 +110,7 @@ impl Worker for BucketScrubber {
     }
 
     async fn woken(&mut self) {
-        self.collector.writer.bucket.damage_found.notified().await;
+        self.bucket.damage_found.notified().await;
     }
 }
 

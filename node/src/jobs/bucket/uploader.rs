@@ -36,12 +36,10 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::bucket::{SharedBucket, keys};
 use crate::caches::announced_nar::AnnouncedNar;
-use crate::cluster::caches::configs::CacheConfigWriter;
 use crate::cluster::context::ClusterContext;
 use crate::cluster::directory::view::PathKey;
-use crate::cluster::files::ClusterFiles;
-use crate::cluster::log_writer::LogWriter;
-use crate::cluster::membership::members::MembershipState;
+use crate::cluster::member::Member;
+use crate::cluster::provenance::NarProvenance;
 use crate::fetch::source::cluster_path::ClusterPathFetcher;
 use crate::jobs::bucket::backlog::{RETRY_BACKOFF, UploadBacklog, WriteError};
 use crate::jobs::bucket::journal::JournalWriter;
@@ -53,27 +51,27 @@ use crate::sys::log::chain;
 use crate::sys::task::blocking;
 use crate::sys::worker::{UNTIL_WOKEN, Worker};
 
+mod rewrite;
+
 /// Writes this keeper's packs and its journal.
 ///
 /// New paths are queued here as their records arrive, the [`WriteBehindWorker`] uploads them, and the garbage collector
-/// rewrites durable ones. The other bucket jobs also use this type's handles, on every member with a bucket.
+/// rewrites durable ones.
 pub(crate) struct BucketUploader {
-    pub(crate) bucket: Arc<SharedBucket>,
-    pub(super) log: Arc<LogWriter>,
-    pub(super) files: ClusterFiles,
-    members: Arc<MembershipState>,
-    pub(super) context: ClusterContext,
-    pub(super) paths: Arc<ClusterPathFetcher>,
+    context: ClusterContext,
+    provenance: Arc<NarProvenance>,
+    bucket: Arc<SharedBucket>,
+    paths: Arc<ClusterPathFetcher>,
     pub(crate) backlog: Arc<UploadBacklog>,
     /// The paths that were announced as durable, but that the bucket has lost. This list is saved on disk.
     reuploads: ReuploadList,
     /// The cell is empty until the end of the journal has been found.
-    pub(super) journal: OnceCell<AsyncMutex<JournalWriter>>,
+    journal: OnceCell<AsyncMutex<JournalWriter>>,
 }
 
 /// The worker that drains the [`UploadBacklog`]. It records its failures there, and `status` and pushes report them.
 pub(super) struct WriteBehindWorker {
-    writer: Arc<BucketUploader>,
+    uploader: Arc<BucketUploader>,
     missing: NarDownloader,
     scan_at: Instant,
     /// When new log segments are next journaled, even if no path is due.
@@ -85,10 +83,10 @@ pub(super) struct WriteBehindWorker {
 }
 
 impl WriteBehindWorker {
-    pub(super) fn new(writer: &Arc<BucketUploader>) -> Self {
+    pub(super) fn new(uploader: &Arc<BucketUploader>) -> Self {
         Self {
-            missing: NarDownloader::new(Arc::clone(&writer.paths), Arc::clone(&writer.backlog)),
-            writer: Arc::clone(writer),
+            missing: NarDownloader::new(&uploader.context, &uploader.paths, &uploader.backlog),
+            uploader: Arc::clone(uploader),
             scan_at: Instant::now(),
             journal_at: Instant::now() + JOURNAL_EVERY,
             checked_listings: 0,
@@ -105,27 +103,27 @@ impl Worker for WriteBehindWorker {
     }
 
     async fn step(&mut self) -> Result<Duration, Infallible> {
-        let writer = &self.writer;
-        let backlog = &writer.backlog;
+        let uploader = &self.uploader;
+        let backlog = &uploader.backlog;
         if self.has_ended {
             return Ok(UNTIL_WOKEN);
         }
-        if !writer.context.is_keeper() {
+        if !uploader.context.is_keeper() {
             return Ok(until_next_second());
         }
-        let journal = writer.open_journal().await;
-        let losses = &writer.bucket.losses;
+        let journal = uploader.open_journal().await;
+        let losses = &uploader.bucket.losses;
         let listings = losses.listings();
         if listings != self.checked_listings && losses.is_index_current() {
-            if let Err(error) = writer.check_journal(journal).await {
-                backlog.record_failure(&writer.bucket, &error.into());
+            if let Err(error) = uploader.check_journal(journal).await {
+                backlog.record_failure(&uploader.bucket, &error.into());
                 return Ok(RETRY_BACKOFF.first);
             }
             self.checked_listings = listings;
         }
         // The queue requests a scan of the directory if it has overflowed.
         if backlog.queue.take_scan() || self.scan_at <= Instant::now() {
-            writer.blocking(BucketUploader::enqueue_all).await;
+            uploader.blocking(BucketUploader::enqueue_all).await;
             self.scan_at = Instant::now() + SCAN_EVERY;
         }
         if backlog.queue.until_due() == Some(Duration::ZERO)
@@ -135,17 +133,22 @@ impl Worker for WriteBehindWorker {
         }
         let due = backlog.take_due(BATCH_PATHS_MAX);
         if !due.is_empty() {
-            writer.write_due(journal, due, &mut self.missing).await;
+            uploader.write_due(journal, due, &mut self.missing).await;
             return Ok(Duration::ZERO);
         }
         // No path is due. The logs are still journaled periodically, and on request at a shutdown or a change of keys.
         let request = backlog.pending_journal_request();
         if request.is_some() || self.journal_at <= Instant::now() {
             self.journal_at = Instant::now() + JOURNAL_EVERY;
-            match journal.lock().await.write(&writer.bucket, Vec::new()).await {
-                Ok(true) => backlog.record_success(&writer.bucket, 0),
+            match journal
+                .lock()
+                .await
+                .write(&uploader.bucket, Vec::new())
+                .await
+            {
+                Ok(true) => backlog.record_success(&uploader.bucket, 0),
                 Ok(false) => {}
-                Err(error) => backlog.record_failure(&writer.bucket, &error),
+                Err(error) => backlog.record_failure(&uploader.bucket, &error),
             }
         }
         if let Some(request) = request {
@@ -157,26 +160,23 @@ impl Worker for WriteBehindWorker {
     }
 
     async fn woken(&mut self) {
-        self.writer.backlog.queue.changed().await;
+        self.uploader.backlog.queue.changed().await;
     }
 }
 
 impl BucketUploader {
     pub(crate) fn new(
-        bucket: Arc<SharedBucket>,
-        paths: Arc<ClusterPathFetcher>,
-        configs: Arc<CacheConfigWriter>,
+        member: &Member,
+        bucket: &Arc<SharedBucket>,
+        paths: &Arc<ClusterPathFetcher>,
     ) -> Self {
-        let reuploads = ReuploadList::open(ClusterFiles::new(&paths.context.local.data));
         Self {
-            bucket,
-            log: Arc::clone(&configs.writer),
-            files: ClusterFiles::new(&paths.context.local.data),
-            members: Arc::clone(&configs.members),
-            context: paths.context.clone(),
-            paths,
+            context: member.context.clone(),
+            provenance: Arc::clone(&member.provenance),
+            bucket: Arc::clone(bucket),
+            paths: Arc::clone(paths),
             backlog: Arc::default(),
-            reuploads,
+            reuploads: ReuploadList::open(member.context.members.files.clone()),
             journal: OnceCell::new(),
         }
     }
@@ -218,14 +218,8 @@ impl BucketUploader {
     /// Returns the journal. The first call waits until it has found the journal's end in the bucket.
     async fn open_journal(&self) -> &AsyncMutex<JournalWriter> {
         let begin = || async {
-            let journal = JournalWriter::open_with_retry(
-                &self.context,
-                &self.members,
-                &self.log,
-                &self.bucket,
-                &self.backlog,
-            )
-            .await;
+            let journal =
+                JournalWriter::open_with_retry(&self.context, &self.bucket, &self.backlog).await;
             self.backlog.record_success(&self.bucket, 0);
             AsyncMutex::new(journal)
         };
@@ -251,8 +245,8 @@ impl BucketUploader {
         let mut journal = journal.lock().await;
         journal.check(&self.bucket).await?;
         if std::mem::take(&mut journal.has_lost_references) {
-            let enqueue_durable = |writer: &Self| {
-                writer.enqueue_lost(writer.context.view.paths_made_durable().collect())
+            let enqueue_durable = |uploader: &Self| {
+                uploader.enqueue_lost(uploader.context.view.paths_made_durable().collect())
             };
             self.blocking(enqueue_durable).await;
             self.backlog.request_journal_write();
@@ -293,7 +287,10 @@ impl BucketUploader {
         let mut items = Vec::new();
         let mut is_fetching = false;
         for (&key, &failures) in due {
-            match self.blocking(move |writer| writer.prepare_due(key)).await {
+            match self
+                .blocking(move |uploader| uploader.prepare_due(key))
+                .await
+            {
                 Ok(PrepareOutcome::Ready(item)) => items.push(*item),
                 Ok(PrepareOutcome::Skipped) => {}
                 Ok(PrepareOutcome::NeedsDownload(..)) => {
@@ -364,9 +361,9 @@ impl BucketUploader {
                 .collect();
             to_retry.extend(batch.into_iter().map(|(item, _)| item.key));
             let count = done.durable.len();
-            self.blocking(move |writer| {
-                writer.log.append_durable(&done.durable);
-                writer.reuploads.remove(&written);
+            self.blocking(move |uploader| {
+                uploader.context.log.append_durable(&done.durable);
+                uploader.reuploads.remove(&written);
             })
             .await;
             self.backlog.record_success(bucket, count);
@@ -381,9 +378,9 @@ impl BucketUploader {
         references: Vec<PackReference>,
     ) -> Result<DurabilityResult, WriteError> {
         let bucket = &self.bucket;
-        let mut writer = DurabilityStateMachine::new(references);
+        let mut state = DurabilityStateMachine::new(references);
         loop {
-            writer = match writer {
+            state = match state {
                 DurabilityStateMachine::WriteReferences(step) => {
                     let references = step.references().to_vec();
                     journal.lock().await.write(bucket, references).await?;
@@ -458,7 +455,6 @@ impl BucketUploader {
         // local NAR is used only if this cache is entitled to it.
         let is_stored = store.nar(&record.info.nar_hash)?.is_some()
             && self
-                .paths
                 .provenance
                 .may_reuse_whole_nar(&AnnouncedNar::of(&record));
         let manifest = if is_stored {
@@ -496,8 +492,8 @@ impl BucketUploader {
         self: &Arc<Self>,
         work: impl FnOnce(&Self) -> T + Send + 'static,
     ) -> T {
-        let writer = Arc::clone(self);
-        blocking(move || work(&writer)).await
+        let uploader = Arc::clone(self);
+        blocking(move || work(&uploader)).await
     }
 }
 

@@ -11,22 +11,20 @@ use crate::api::ErrorKind;
 use crate::api::bucket::{AwaitUploadReply, AwaitUploadRequest};
 use crate::api::failure::Failure;
 use crate::caches::Cache;
-use crate::cluster::caches::configs::CacheConfigWriter;
 use crate::cluster::context::ClusterContext;
 use crate::cluster::directory::events::ClusterEvent;
 use crate::cluster::log_writer::HasLogWriter;
-use crate::cluster::paths::announce::PathAnnouncer;
+use crate::cluster::member::Member;
 use crate::jobs::bucket::backlog::UploadBacklog;
 
 /// Waits until the paths are durable or the time is up, and returns those that are not.
 pub(crate) async fn wait_until_durable(
-    announcer: &Arc<PathAnnouncer>,
-    configs: &Arc<CacheConfigWriter>,
-    context: &ClusterContext,
+    member: &Arc<Member>,
     backlog: Option<&UploadBacklog>,
     local_cache: &Cache,
     request: AwaitUploadRequest,
 ) -> Result<AwaitUploadReply, Failure> {
+    let context = &member.context;
     let cache = request.cache;
     let mut left = request.paths;
     let id = local_cache.settings.shared_as.ok_or_else(|| {
@@ -34,12 +32,12 @@ pub(crate) async fn wait_until_durable(
         let message = format!("cache {cache} is not the cluster's: {why}");
         Failure::new(ErrorKind::Conflict, message)
     })?;
-    if !configs.blocking(|configs| configs.view.has_bucket()).await {
+    if !context.blocking(|context| context.view.has_bucket()).await {
         let message = "nothing becomes durable: no node of this cluster has an [s3] table in its configuration";
         return Err(Failure::new(ErrorKind::Conflict, message));
     }
     let is_private = !local_cache.settings.public;
-    if is_private && !wait_for_escrow(configs, context, id).await {
+    if is_private && !wait_for_escrow(member, id).await {
         let message = format!(
             "nothing becomes durable: `cluster rebuild` could not open the private cache {cache}, whose keys the \
              node that made it has not sealed to the cluster's key; it does so when it runs this version"
@@ -49,12 +47,13 @@ pub(crate) async fn wait_until_durable(
     let deadline = Instant::now() + Duration::from_secs(request.timeout_seconds).min(WAIT_MAX);
     let mut changes = context.events.subscribe(ClusterEvent::DurableChanged);
     loop {
-        let announcer = Arc::clone(announcer);
-        let checked = configs.blocking(move |configs| {
-            let has_keys = !is_private || configs.is_escrow_durable(id);
+        let checked = member.blocking(move |member| {
+            let has_keys = !is_private || member.configs.is_escrow_durable(id);
             // A path that this node has yet to announce may get a newer log record, which is not durable yet.
             left.retain(|hash| {
-                !has_keys || announcer.is_pending(id, hash) || !configs.view.is_durable(id, *hash)
+                !has_keys
+                    || member.announcer.is_pending(id, hash)
+                    || !member.context.view.is_durable(id, *hash)
             });
             (left, has_keys)
         });
@@ -81,15 +80,14 @@ pub(crate) async fn wait_until_durable(
 }
 
 /// Returns whether a private cache's keys are in escrow. It waits briefly, in case the cache was just created.
-async fn wait_for_escrow(
-    configs: &Arc<CacheConfigWriter>,
-    context: &ClusterContext,
-    cache: CacheId,
-) -> bool {
+async fn wait_for_escrow(member: &Arc<Member>, cache: CacheId) -> bool {
     let deadline = Instant::now() + ESCROW_WAIT_MAX;
-    let mut changes = context.events.subscribe(ClusterEvent::DirectoryApplied);
+    let mut changes = member
+        .context
+        .events
+        .subscribe(ClusterEvent::DirectoryApplied);
     loop {
-        let is_in_escrow = configs.blocking(move |configs| configs.is_in_escrow(cache));
+        let is_in_escrow = member.blocking(move |member| member.configs.is_in_escrow(cache));
         if is_in_escrow.await {
             return true;
         }

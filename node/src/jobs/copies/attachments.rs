@@ -18,21 +18,18 @@ use crate::caches::SharedCache;
 use crate::cluster::context::ClusterContext;
 use crate::cluster::directory::view::PathKey;
 use crate::cluster::log_writer::{HasLogWriter, LogWriter, PendingCommit};
+use crate::cluster::member::Member;
 use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::network::query::KeepAttachmentsRequest;
 use crate::cluster::network::request::FetchBlob;
-use crate::cluster::paths::attachments::AttachmentTracker;
 use crate::cluster::replica::change_error::{LogChangeError, log_failure};
-use crate::cluster::tasks::ClusterTasks;
 use crate::jobs::copies::requester::{begin_searches, run_searches};
 use crate::sys::expiring_map::{ExpiringMap, expiring_map};
 
 /// Fetches attachments and hands them over. A fetch is either planned by this node, for a path that it keeps, or
 /// requested by a member that is giving up its copy. Only bytes that match an announced record are stored.
 pub(crate) struct AttachmentCopier {
-    context: ClusterContext,
-    pub(crate) attachments: Arc<AttachmentTracker>,
-    tasks: ClusterTasks,
+    member: Arc<Member>,
     fetches: Semaphore,
     /// The paths for which `start_fetch` has a running task.
     planned: Mutex<BTreeSet<PathKey>>,
@@ -52,11 +49,9 @@ pub(crate) struct UntransferredAttachment {
 }
 
 impl AttachmentCopier {
-    pub(crate) fn new(attachments: Arc<AttachmentTracker>, tasks: ClusterTasks) -> Self {
+    pub(crate) fn new(member: Arc<Member>) -> Self {
         Self {
-            context: attachments.context.clone(),
-            attachments,
-            tasks,
+            member,
             fetches: Semaphore::new(FETCHES_MAX),
             planned: Mutex::default(),
             planned_fetches: Semaphore::new(FETCHES_MAX),
@@ -71,15 +66,15 @@ impl AttachmentCopier {
         id: CacheId,
         hashes: Vec<StorePathHash>,
     ) -> Vec<StorePathHash> {
-        let Some(cache) = self.context.local.caches.find_shared(&id) else {
+        let Some(cache) = self.member.context.local.caches.find_shared(&id) else {
             return Vec::new();
         };
-        self.attachments
-            .blocking(move |attachments| {
+        self.member
+            .blocking(move |member| {
                 let mut commit = PendingCommit::default();
                 let mut failed = Vec::new();
                 for hash in hashes {
-                    match log_failure(attachments.announce(&cache, &hash)) {
+                    match log_failure(member.attachments.announce(&cache, &hash)) {
                         Some(appended) => commit.add(appended),
                         None => failed.push(hash),
                     }
@@ -98,9 +93,9 @@ impl AttachmentCopier {
             return false;
         }
         let copier = Arc::clone(self);
-        self.tasks.spawn(async move {
+        self.member.context.tasks.spawn(async move {
             let _permit = copier.planned_fetches.acquire().await;
-            if let Some(cache) = copier.context.local.caches.find_shared(&path.0) {
+            if let Some(cache) = copier.member.context.local.caches.find_shared(&path.0) {
                 let sources = copier.blocking(move |copier| copier.sources(path)).await;
                 copier.fetch(&cache, records, &sources).await;
             }
@@ -119,9 +114,16 @@ impl AttachmentCopier {
         let paths: Vec<PathKey> = hashes.iter().map(|hash| (id, *hash)).collect();
         let untaken = self.hand_over(&paths, SearchGoal::Evict).await?;
         hashes.retain(|hash| untaken.iter().all(|item| item.path != (id, *hash)));
-        if let Some(cache) = self.context.local.caches.find_shared(&id) {
-            self.blocking(move |copier| copier.context.local.store.detach(&cache.name, &hashes))
-                .await?;
+        if let Some(cache) = self.member.context.local.caches.find_shared(&id) {
+            self.blocking(move |copier| {
+                copier
+                    .member
+                    .context
+                    .local
+                    .store
+                    .detach(&cache.name, &hashes)
+            })
+            .await?;
         }
         let in_transfer = untaken.iter().filter(|item| item.is_in_transfer);
         Ok(in_transfer.map(|item| item.path.1).collect())
@@ -131,9 +133,9 @@ impl AttachmentCopier {
     /// because they have pushed it.
     fn sources(&self, path: PathKey) -> Vec<NodeId> {
         let (id, hash) = path;
-        let dots = self.context.view.dots(id, &hash);
-        let mut nodes = self.context.connected();
-        self.context.view.retain_readers(&mut nodes, id);
+        let dots = self.member.context.view.dots(id, &hash);
+        let mut nodes = self.member.context.connected();
+        self.member.context.view.retain_readers(&mut nodes, id);
         nodes.sort_by_key(|node| dots.iter().all(|dot| dot.node != *node));
         nodes
     }
@@ -153,7 +155,7 @@ impl AttachmentCopier {
                     cache: cache.id,
                     key: key.clone(),
                 };
-                let Ok(Some(bytes)) = self.context.call(*node, request).await else {
+                let Ok(Some(bytes)) = self.member.context.call(*node, request).await else {
                     continue;
                 };
                 let Some(record) = records
@@ -175,7 +177,7 @@ impl AttachmentCopier {
     }
 
     fn store(&self, cache: &SharedCache, record: Attachment, bytes: &[u8]) -> bool {
-        let store = &self.context.local.store;
+        let store = &self.member.context.local.store;
         let stored = cache.lifecycle.while_alive(|| {
             // The key is attached to its path first, or the bytes would look like a client's upload.
             store.attach(&cache.name, &[(record.path, record.key.clone())])?;
@@ -197,8 +199,7 @@ impl AttachmentCopier {
         for (id, offered) in offer.by_cache {
             for batch in offered.chunks(OFFERED_PER_REQUEST) {
                 let versions = batch.iter().map(|(version, _)| *version).collect();
-                let searches =
-                    begin_searches(&self.attachments.promises, id, versions, reason).await;
+                let searches = begin_searches(&self.member, id, versions, reason).await;
                 let searches = run_searches(searches, batch, |node, items| {
                     let attachments = items.into_iter().map(|(version, key)| (version.hash, key));
                     let request = KeepAttachmentsRequest {
@@ -224,21 +225,21 @@ impl AttachmentCopier {
 
     /// Announces and lists the attachments of the paths that the cluster still has. Their signatures are not verified.
     fn offer(&self, paths: &[PathKey]) -> Result<AttachmentOffer, LogChangeError> {
-        let ClusterContext { local, view, .. } = &self.context;
+        let ClusterContext { local, view, .. } = &self.member.context;
         let mut live = Vec::new();
         let mut commit = PendingCommit::default();
         for (id, hash) in paths {
             if let Some(cache) = local.caches.find_shared(id)
                 && let Some(record) = view.unverified_path(*id, hash)
             {
-                commit.add(self.attachments.announce(&cache, hash)?);
+                commit.add(self.member.attachments.announce(&cache, hash)?);
                 live.push((cache, PathVersion::of(&record.info)));
             }
         }
         log_failure(commit.wait());
         let mut offer = AttachmentOffer::default();
         for (cache, version) in live {
-            let announced = self.attachments.announced(&cache, &version.hash)?;
+            let announced = self.member.attachments.announced(&cache, &version.hash)?;
             for blob in local.store.attachments(&cache.name, &version.hash)? {
                 if announced.iter().any(|record| record.key == blob.key) {
                     let of_cache = offer.by_cache.entry(cache.id).or_default();
@@ -261,7 +262,7 @@ impl AttachmentCopier {
         request: KeepAttachmentsRequest,
     ) -> Vec<KeepReply> {
         let count = request.attachments.len();
-        if let Ok(replies) = self.context.call(node, request).await
+        if let Ok(replies) = self.member.context.call(node, request).await
             && replies.len() == count
         {
             return replies;
@@ -276,18 +277,18 @@ impl AttachmentCopier {
         from: NodeId,
         request: KeepAttachmentsRequest,
     ) -> Result<Vec<KeepReply>, LogChangeError> {
-        let ClusterContext { local, view, .. } = &self.context;
+        let ClusterContext { local, view, .. } = &self.member.context;
         let mut replies = vec![KeepReply::Declined; request.attachments.len()];
         let Some(cache) = local.caches.find_shared(&request.cache) else {
             return Ok(replies);
         };
-        if self.attachments.promises.is_leaving() || !view.may_read(from, cache.id) {
+        if self.member.promises.is_leaving() || !view.may_read(from, cache.id) {
             return Ok(replies);
         }
         // A leaving member may have no other taker, so the path need not be here, unless this node takes no copies.
         let takes_any = request.is_parting && local.config.cluster.copies != CopyPolicy::Own;
         for (reply, (hash, key)) in replies.iter_mut().zip(request.attachments) {
-            if takes_any || self.attachments.is_promised_here(&cache, &hash)? {
+            if takes_any || self.member.attachments.is_promised_here(&cache, &hash)? {
                 *reply = self.take_over(from, &cache, hash, key)?;
             }
         }
@@ -304,13 +305,13 @@ impl AttachmentCopier {
         hash: StorePathHash,
         key: String,
     ) -> Result<KeepReply, LogChangeError> {
-        let mut records = self.attachments.announced(cache, &hash)?;
+        let mut records = self.member.attachments.announced(cache, &hash)?;
         records.retain(|record| record.key == key);
         if records.is_empty() {
             // The record has not arrived yet, so the bytes could not be verified. The requester will try again.
             return Ok(KeepReply::Working);
         }
-        let store = &self.context.local.store;
+        let store = &self.member.context.local.store;
         let attached = store.attachments(&cache.name, &hash)?;
         let is_attached = attached.iter().any(|blob| blob.key == key);
         if is_attached && store.blob(&cache.name, &key)?.is_some() {
@@ -324,7 +325,7 @@ impl AttachmentCopier {
         if requested.len() < REQUESTED_MAX && requested.insert(item.clone()) {
             let copier = Arc::clone(self);
             let cache = cache.clone();
-            self.tasks.spawn(async move {
+            self.member.context.tasks.spawn(async move {
                 if !copier.fetch(&cache, records, &[from]).await {
                     let mut failed = copier.failed.lock();
                     failed.insert(item.clone(), (), 1, Instant::now());
@@ -338,7 +339,7 @@ impl AttachmentCopier {
 
 impl HasLogWriter for AttachmentCopier {
     fn writer(&self) -> &LogWriter {
-        self.attachments.writer()
+        &self.member.context.log
     }
 }
 

@@ -9,8 +9,7 @@ use attic_store::record::PathRow;
 use attic_store::{CacheName, EvictDecision, PathInfo, StorePathHash};
 
 use crate::caches::SharedCache;
-use crate::cluster::paths::announce::PathAnnouncer;
-use crate::cluster::paths::promises::PromiseLedger;
+use crate::cluster::member::Member;
 use crate::cluster::provenance::is_upstream;
 use crate::local_node::LocalNode;
 
@@ -38,10 +37,10 @@ fn may_evict(copy: CopyRole, is_upstream: impl FnOnce() -> bool) -> EvictDecisio
     }
 }
 
-/// Returns whether the store may evict a path now. `announcer` is `None` while the cluster is not running.
+/// Returns whether the store may evict a path now. `member` is `None` while the cluster is not running.
 pub(crate) fn eviction_clearance(
     local: &LocalNode,
-    announcer: Option<&PathAnnouncer>,
+    member: Option<&Member>,
     cache: &CacheName,
     hash: &StorePathHash,
 ) -> EvictDecision {
@@ -57,19 +56,19 @@ pub(crate) fn eviction_clearance(
         Err(_) => return EvictDecision::Refused,
     };
     // `left` is set when the node leaves a cluster, and cleared once it has rejoined and compared the cache's paths.
-    let copy = match announcer {
-        Some(announcer) if cache.settings.left.is_none() => copy_role(announcer, cache.id, &row),
+    let copy = match member {
+        Some(member) if cache.settings.left.is_none() => copy_role(member, cache.id, &row),
         Some(_) | None => CopyRole::Unknown,
     };
     may_evict(copy, || is_upstream(local, &cache, &row.info))
 }
 
-fn copy_role(announcer: &PathAnnouncer, id: CacheId, row: &PathRow) -> CopyRole {
-    let promises = &announcer.promises;
+fn copy_role(member: &Member, id: CacheId, row: &PathRow) -> CopyRole {
+    let promises = &member.promises;
     let hash = *row.info.path.hash();
-    if promises.context.is_standalone() {
+    if member.context.is_standalone() {
         CopyRole::Spare
-    } else if announcer.is_pending(id, &hash) {
+    } else if member.announcer.is_pending(id, &hash) {
         // This is checked before the promises, because a path stops being pending once its promise is logged.
         CopyRole::Unannounced
     } else if promises.must_keep(id, row) {
@@ -80,19 +79,15 @@ fn copy_role(announcer: &PathAnnouncer, id: CacheId, row: &PathRow) -> CopyRole 
 }
 
 /// Returns whether this node could evict a stored path only after another member has promised it.
-pub(crate) fn needs_handover(promises: &PromiseLedger, cache: &SharedCache, row: &PathRow) -> bool {
-    promises.must_keep(cache.id, row) && !is_safe_elsewhere(promises, cache, &row.info)
+pub(crate) fn needs_handover(member: &Member, cache: &SharedCache, row: &PathRow) -> bool {
+    member.promises.must_keep(cache.id, row) && !is_safe_elsewhere(member, cache, &row.info)
 }
 
 /// Returns whether an upstream or the bucket (even if `Unconfirmed`) has a path, so it can be evicted though promised.
-pub(crate) fn is_safe_elsewhere(
-    promises: &PromiseLedger,
-    cache: &SharedCache,
-    info: &PathInfo,
-) -> bool {
+pub(crate) fn is_safe_elsewhere(member: &Member, cache: &SharedCache, info: &PathInfo) -> bool {
     let path = (cache.id, *info.path.hash());
-    let copy = CopyRole::Needed(promises.bucket_copies.clearance(path));
-    may_evict(copy, || is_upstream(&promises.context.local, cache, info)) != EvictDecision::Refused
+    let copy = CopyRole::Needed(member.promises.bucket_copies.clearance(path));
+    may_evict(copy, || is_upstream(&member.context.local, cache, info)) != EvictDecision::Refused
 }
 
 #[cfg(test)]

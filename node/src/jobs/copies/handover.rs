@@ -14,10 +14,9 @@ use attic_store::{CapThreshold, CollectionOptions, Store, StoreError, StorePathH
 
 use crate::caches::SharedCache;
 use crate::cluster::log_writer::HasLogWriter;
+use crate::cluster::member::Member;
 use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::network::query::HASHES_MAX;
-use crate::cluster::paths::planner::PathPlanner;
-use crate::cluster::paths::promises::PromiseLedger;
 use crate::cluster::paths::promises::capacity::HandoverRoundResult;
 use crate::cluster::replica::change_error::log_failure;
 use crate::jobs::copies::eviction::needs_handover;
@@ -29,15 +28,15 @@ use crate::sys::worker::Worker;
 /// The worker that hands promises over when they take too much of the size cap, or a push needs their space. It runs
 /// only on a node that has a size cap.
 pub(super) struct HandoverJob {
-    planner: Arc<PathPlanner>,
+    member: Arc<Member>,
     responder: Arc<PromiseResponder>,
     pause: Duration,
 }
 
 impl HandoverJob {
-    pub(super) fn new(planner: &Arc<PathPlanner>, responder: &Arc<PromiseResponder>) -> Self {
+    pub(super) fn new(member: &Arc<Member>, responder: &Arc<PromiseResponder>) -> Self {
         Self {
-            planner: Arc::clone(planner),
+            member: Arc::clone(member),
             responder: Arc::clone(responder),
             pause: CHECK_INTERVAL,
         }
@@ -58,13 +57,19 @@ impl HandoverJob {
                 }
             }
             for (id, mut paths) in batch {
-                round.freed_bytes += evict_durable(&self.planner, id, &mut paths).await;
+                round.freed_bytes += evict_durable(&self.member, id, &mut paths).await;
                 paths.retain(|path| path.reason == ProtectionReason::Promised);
                 let lens: BTreeMap<PathVersion, u64> =
                     paths.iter().map(|path| (path.version, path.len)).collect();
                 let versions = lens.keys().copied().collect();
-                let searched =
-                    hand_over_batch(&self.responder, id, versions, SearchGoal::Evict).await;
+                let searched = hand_over_batch(
+                    &self.member,
+                    &self.responder,
+                    id,
+                    versions,
+                    SearchGoal::Evict,
+                )
+                .await;
                 for (version, search) in searched {
                     if search.successor_of_handover().is_some() {
                         round.freed_bytes += lens[&version];
@@ -90,9 +95,9 @@ impl Worker for HandoverJob {
 
     /// Runs one round. Pushes wait for its end, so it wakes them even after an error.
     async fn step(&mut self) -> Result<Duration, StoreError> {
-        let promises = &self.responder.promises;
-        let capacity = &promises.capacity;
-        let (excess, paths) = match promises.blocking(find_handover_candidates).await {
+        let member = &self.member;
+        let capacity = &member.promises.capacity;
+        let (excess, paths) = match member.blocking(find_handover_candidates).await {
             Ok(Some(due)) => due,
             none_or_error => {
                 capacity.record_round(HandoverRoundResult::default());
@@ -107,7 +112,7 @@ impl Worker for HandoverJob {
         capacity.record_round(round);
         let mut shrunk = Ok(());
         if round.freed_bytes > 0 {
-            let shrinking = promises.blocking(|promises| shrink(&promises.context.local.store));
+            let shrinking = member.blocking(|member| shrink(&member.context.local.store));
             shrunk = shrinking.await;
         }
         capacity.wake_pushes();
@@ -122,8 +127,7 @@ impl Worker for HandoverJob {
     }
 
     async fn woken(&mut self) {
-        let promises = &self.responder.promises;
-        promises.capacity.wait_for_push_demand().await;
+        self.member.promises.capacity.wait_for_push_demand().await;
     }
 }
 
@@ -145,9 +149,11 @@ enum ProtectionReason {
 
 /// Returns the bytes to free and the paths to choose from, least recently used first, or `None` if nothing is due.
 fn find_handover_candidates(
-    promises: &PromiseLedger,
+    member: &Member,
 ) -> Result<Option<(u64, Vec<ProtectedPath>)>, StoreError> {
-    let context = &promises.context;
+    let Member {
+        context, promises, ..
+    } = member;
     let capacity = &promises.capacity;
     let store = &context.local.store;
     // While the bucket is unreachable its paths cannot be evicted, but that alone is no reason to move them. A
@@ -166,7 +172,7 @@ fn find_handover_candidates(
         if let Some(cache) = context.local.caches.find(name.as_str())
             && let Some(cache) = SharedCache::from_cache(&cache)
             && let Some(row) = store.path(&name, &hash)?
-            && needs_handover(promises, &cache, &row)
+            && needs_handover(member, &cache, &row)
         {
             paths.push(ProtectedPath {
                 cache: cache.id,
@@ -185,45 +191,42 @@ fn find_handover_candidates(
 
 /// Removes the paths that are in the bucket from `paths`, and returns their size. They are evicted at once,
 /// because a check of the bucket is valid only for seconds.
-async fn evict_durable(
-    planner: &Arc<PathPlanner>,
-    id: CacheId,
-    paths: &mut Vec<ProtectedPath>,
-) -> u64 {
+async fn evict_durable(member: &Arc<Member>, id: CacheId, paths: &mut Vec<ProtectedPath>) -> u64 {
     let hashes = paths.iter().map(|path| path.version.hash).collect();
-    let confirmed = planner.promises.bucket_copies.confirm(id, hashes).await;
+    let confirmed = member.promises.bucket_copies.confirm(id, hashes).await;
     if confirmed.is_empty() {
         return 0;
     }
     let durable = paths.extract_if(.., |path| confirmed.contains(&path.version.hash));
     let len = durable.map(|path| path.len).sum();
     let hashes: Vec<StorePathHash> = confirmed.into_iter().collect();
-    let evicted = planner.blocking(move |planner| planner.evict(id, &hashes));
+    let evicted = member.blocking(move |member| member.planner.evict(id, &hashes));
     log_failure(evicted.await).map_or(0, |()| len)
 }
 
 /// Requests that members keep `versions`, and withdraws this node's promise for each that finds a successor.
 /// Returns the members' replies for each version, except for those that were already being handed over.
 pub(super) async fn hand_over_batch(
+    member: &Arc<Member>,
     responder: &Arc<PromiseResponder>,
     id: CacheId,
     versions: Vec<PathVersion>,
     goal: SearchGoal,
 ) -> Vec<(PathVersion, PromiseSearch)> {
-    let promises = &responder.promises;
-    let Some(cache) = promises.context.local.caches.find_shared(&id) else {
+    let Some(cache) = member.context.local.caches.find_shared(&id) else {
         return Vec::new();
     };
     // Until `end_handover`, this node tells nobody that it keeps these paths, so two full members cannot both let go.
-    let versions = promises.begin_handover(id, versions);
-    let requester = PromiseRequester::new(Arc::clone(responder), id, goal);
+    let versions = member.promises.begin_handover(id, versions);
+    let requester = PromiseRequester::new(member, responder, id, goal);
     let searches = requester.search(&versions).await;
     let searched: Vec<(PathVersion, PromiseSearch)> = versions.into_iter().zip(searches).collect();
     let successors: Vec<_> = searched
         .iter()
         .map(|(version, search)| (*version, search.successor_of_handover()))
         .collect();
-    let withdrawn = promises.blocking(move |promises| promises.end_handover(&cache, &successors));
+    let withdrawn =
+        member.blocking(move |member| member.promises.end_handover(&cache, &successors));
     let logged = withdrawn.await;
     log_failure(logged.await);
     searched

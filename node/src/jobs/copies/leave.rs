@@ -18,10 +18,9 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::cluster::directory::view::PathKey;
 use crate::cluster::exchange::ChunkExchange;
 use crate::cluster::log_writer::HasLogWriter;
+use crate::cluster::member::Member;
 use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::network::query::HASHES_MAX;
-use crate::cluster::paths::announce::PathAnnouncer;
-use crate::cluster::paths::promises::PromiseLedger;
 use crate::cluster::paths::sole_copies::SoleCopyFinder;
 use crate::cluster::replica::change_error::LogChangeError;
 use crate::jobs::copies::attachments::AttachmentCopier;
@@ -51,35 +50,28 @@ type TransfersByCache = BTreeMap<CacheId, Vec<PathToTransfer>>;
 ///
 /// The caller holds `PromiseLedger::leaving`, so this node promises nothing to a member that is leaving too.
 pub(crate) async fn hand_over_all(
+    member: &Arc<Member>,
     responder: &Arc<PromiseResponder>,
-    announcer: &Arc<PathAnnouncer>,
-    exchange: &ChunkExchange,
 ) -> Result<LeaveReport, StoreError> {
-    let promises = &responder.promises;
-    let mut progress = ProgressTimeout::new(exchange);
+    let context = &member.context;
+    let announcer = &member.announcer;
+    let mut progress = ProgressTimeout::new(&context.exchange);
     // The listing reads the logs, so this node's queued records are written first.
-    let _ = timeout(RATE_SPAN, promises.writer.written()).await;
-    let listing = Arc::clone(announcer);
-    let (mut transfers, lost_records) = promises
-        .blocking(move |promises| list_transfers(promises, &listing))
-        .await?;
-    let view = &promises.context.view;
-    if view.other_keepers_with_bucket().is_empty() {
+    let _ = timeout(RATE_SPAN, context.log.written()).await;
+    let (mut transfers, lost_records) = member.blocking(list_transfers).await?;
+    if context.view.other_keepers_with_bucket().is_empty() {
         // No other member writes the bucket, so the paths that only the bucket has need a successor too.
-        for (id, more) in promises.blocking(only_in_bucket).await {
+        for (id, more) in member.blocking(only_in_bucket).await {
             transfers.entry(id).or_default().extend(more);
         }
     } else {
-        drop_paths_in_bucket(promises, announcer, &mut transfers).await;
+        drop_paths_in_bucket(member, &mut transfers).await;
     }
     progress.record_progress();
     let mut report = LeaveReport::default();
-    while !transfers.is_empty()
-        && progress.has_time_left()
-        && !promises.context.connected().is_empty()
-    {
+    while !transfers.is_empty() && progress.has_time_left() && !context.connected().is_empty() {
         for (id, paths) in &mut transfers {
-            let requester = PromiseRequester::new(Arc::clone(responder), *id, SearchGoal::Leave);
+            let requester = PromiseRequester::new(member, responder, *id, SearchGoal::Leave);
             let mut waiting = Vec::new();
             for batch in paths.chunks(HASHES_MAX) {
                 if !progress.has_time_left() {
@@ -152,19 +144,15 @@ pub(crate) async fn hand_over_attachments(
 }
 
 /// Removes from `transfers` the announced paths that a fresh check (`confirm`) finds in the bucket.
-async fn drop_paths_in_bucket(
-    promises: &PromiseLedger,
-    announcer: &PathAnnouncer,
-    transfers: &mut TransfersByCache,
-) {
+async fn drop_paths_in_bucket(member: &Member, transfers: &mut TransfersByCache) {
     for (id, paths) in transfers.iter_mut() {
         // Each `confirm` stops after some seconds, so a long list takes several calls.
         loop {
             let hashes = paths.iter().map(|transfer| transfer.version.hash);
             let announced = hashes
-                .filter(|hash| !announcer.is_pending(*id, hash))
+                .filter(|hash| !member.announcer.is_pending(*id, hash))
                 .collect();
-            let confirmed = promises.bucket_copies.confirm(*id, announced).await;
+            let confirmed = member.promises.bucket_copies.confirm(*id, announced).await;
             if confirmed.is_empty() {
                 break;
             }
@@ -175,15 +163,15 @@ async fn drop_paths_in_bucket(
 }
 
 /// Lists the paths that only the bucket has: they are not on this node, another member or an upstream cache.
-fn only_in_bucket(promises: &PromiseLedger) -> TransfersByCache {
-    let context = &promises.context;
+fn only_in_bucket(member: &Member) -> TransfersByCache {
+    let context = &member.context;
     let mut transfers = TransfersByCache::new();
-    if context.view.bucket.get().is_none() {
+    if context.bucket.is_none() {
         return transfers;
     }
     for cache in context.local.caches.shared() {
         let id = cache.id;
-        let copies = SoleCopyFinder::new(promises, cache);
+        let copies = SoleCopyFinder::new(context, cache);
         for hash in context.view.hashes(id) {
             if context.view.may_be_durable(id, hash)
                 && !context
@@ -205,16 +193,18 @@ fn only_in_bucket(promises: &PromiseLedger) -> TransfersByCache {
 
 /// Lists the stored paths that this node must keep, or that no connected member has promised. It also counts the
 /// promised paths that no member can take over, because their record is missing although nobody has removed them.
-fn list_transfers(
-    promises: &PromiseLedger,
-    announcer: &PathAnnouncer,
-) -> Result<(TransfersByCache, u64), StoreError> {
-    let context = &promises.context;
+fn list_transfers(member: &Member) -> Result<(TransfersByCache, u64), StoreError> {
+    let Member {
+        context,
+        promises,
+        announcer,
+        ..
+    } = member;
     let connected = context.connected();
     let mut transfers = TransfersByCache::new();
     let mut lost_records = 0;
     for cache in context.local.caches.shared() {
-        let members = promises.cache_members(cache.id);
+        let members = context.cache_members(cache.id);
         for_each_row(&context.local, &cache, |row| {
             let mut version = PathVersion::of(&row.info);
             if context.local.store.is_damaged(&row.info.nar_hash)

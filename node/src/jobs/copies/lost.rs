@@ -9,14 +9,14 @@ use crate::api::cluster::{LostPath, LostPaths};
 use crate::caches::SharedCache;
 use crate::cluster::context::ClusterContext;
 use crate::cluster::directory::view::PathKey;
+use crate::cluster::member::Member;
 use crate::cluster::membership::members::now;
-use crate::cluster::paths::promises::PromiseLedger;
 use crate::cluster::paths::promises::shortage::LostPathList;
 use crate::cluster::provenance::is_upstream;
 
 /// Scans the directory, and stores the result for [`lost_paths`].
-pub(crate) fn count_lost(promises: &PromiseLedger) {
-    let context = &promises.context;
+pub(crate) fn count_lost(member: &Member) {
+    let context = &member.context;
     let search = SearchState::current(context);
     let mut lost = LostPathList {
         is_certain: true,
@@ -35,13 +35,13 @@ pub(crate) fn count_lost(promises: &PromiseLedger) {
             }
         }
     }
-    promises.shortage.set_lost(lost);
+    member.promises.shortage.set_lost(lost);
 }
 
 /// Returns the lost paths of the last count, without those that were pushed, found or removed since.
-pub(crate) fn lost_paths(promises: &PromiseLedger) -> LostPaths {
-    let context = &promises.context;
-    let counted = promises.shortage.lost();
+pub(crate) fn lost_paths(member: &Member) -> LostPaths {
+    let context = &member.context;
+    let counted = member.promises.shortage.lost();
     let mut lost = LostPaths::default();
     if counted.listed.is_empty() {
         return lost;
@@ -84,7 +84,7 @@ impl SearchState {
         if view.sync_state() == LogSyncState::CatchingUp {
             return Self::Running;
         }
-        match view.bucket.get() {
+        match &context.bucket {
             None if has_unread_journal => Self::WithoutBucket,
             Some(bucket)
                 if !bucket.is_indexed()
@@ -133,7 +133,7 @@ fn path_without_copy(
     }
     let record = view.unverified_path(cache.id, &hash)?;
     // The bucket has a revoked keeper's paths before they are durable again.
-    let bucket = view.bucket.get();
+    let bucket = context.bucket.as_ref();
     let is_in_bucket = bucket.is_some_and(|bucket| bucket.has(&record.manifest));
     if is_in_bucket || is_upstream(local, cache, &record.info) {
         return None;

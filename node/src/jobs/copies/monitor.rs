@@ -14,47 +14,45 @@ use tokio::time::Instant;
 
 use crate::cluster::directory::events::{ClusterEvent, EventSubscription};
 use crate::cluster::log_writer::HasLogWriter;
-use crate::cluster::paths::promises::PromiseLedger;
-use crate::cluster::tasks::ClusterTasks;
+use crate::cluster::member::Member;
 use crate::jobs::copies::lost::count_lost;
 use crate::jobs::copies::repair::{CopyRepairer, RepairResult};
+use crate::jobs::copies::responder::PromiseResponder;
 use crate::jobs::copies::schedule::RepairSchedule;
 use crate::jobs::copies::shortfalls::{PathsByCache, find_shortfalls};
 
 /// Runs the counts and repairs for the scan worker in `scans.rs`. At most one repair runs at a time.
 pub(super) struct ReplicationMonitor {
+    member: Arc<Member>,
     pub(super) schedule: RepairSchedule,
-    promises: Arc<PromiseLedger>,
     repair: CopyRepairer,
-    tasks: ClusterTasks,
     peers_changed: EventSubscription,
     copies_changed: EventSubscription,
     running_repair: Option<oneshot::Receiver<RepairResult>>,
 }
 
 impl ReplicationMonitor {
-    pub(super) fn new(repair: CopyRepairer, tasks: &ClusterTasks) -> Self {
-        let events = &repair.planner.context.events;
+    pub(super) fn new(member: &Arc<Member>, responder: &Arc<PromiseResponder>) -> Self {
+        let events = &member.context.events;
         Self {
             schedule: RepairSchedule::new(),
-            promises: Arc::clone(&repair.planner.promises),
-            tasks: tasks.clone(),
+            member: Arc::clone(member),
             peers_changed: events.subscribe(ClusterEvent::PeersChanged),
             copies_changed: events.subscribe(ClusterEvent::CopiesChanged),
             running_repair: None,
-            repair,
+            repair: CopyRepairer::new(member, responder),
         }
     }
 
     /// Counts if that is due, and then starts a repair if one is needed and due. During a repair, counts only show its
     /// progress. Other jobs can request an early count and repair with a `Copies` sweep.
     pub(super) async fn run_if_due(&mut self) {
-        let members = self.promises.context.view.with_directory(lasting_members);
+        let members = self.member.context.view.with_directory(lasting_members);
         self.schedule.set_members(members);
         let is_repairing = self.running_repair.is_some();
         if is_repairing {
             self.schedule.schedule_progress_count();
-        } else if self.promises.queue.take_sweep(SweepDepth::Copies) {
+        } else if self.member.promises.queue.take_sweep(SweepDepth::Copies) {
             self.schedule.bring_forward();
         }
         if !self.schedule.until_count().is_zero() {
@@ -78,7 +76,7 @@ impl ReplicationMonitor {
         if let Some(running) = &mut self.running_repair {
             let result = running.await.unwrap_or_default();
             self.running_repair = None;
-            self.promises.shortage.set_stuck(result.stuck);
+            self.member.promises.shortage.set_stuck(result.stuck);
             self.schedule.after_repair(&result);
         } else {
             tokio::select! {
@@ -91,19 +89,19 @@ impl ReplicationMonitor {
 
     /// Updates the counts, and returns the paths to repair. An administrator also counts the paths without any copy.
     async fn count(&mut self) -> PathsByCache {
-        let promises = &self.promises;
+        let member = &self.member;
         let started_at = Instant::now();
-        let found = promises.blocking(find_shortfalls).await;
+        let found = member.blocking(find_shortfalls).await;
         // `missing` counts the stored paths with too few copies, and `missed` those that this node has not promised
         // although it is configured to keep all. `uncopied` has its own pushes that are not yet safe without it.
-        let shortage = &promises.shortage;
+        let shortage = &member.promises.shortage;
         shortage.set_under_replicated(found.missing, found.missed);
         shortage.set_uncopied(found.uncopied);
         self.schedule.after_count(started_at.elapsed());
-        let is_admin = promises.writer.keys.members.is_admin();
+        let is_admin = member.context.members.is_admin();
         if is_admin && self.schedule.is_loss_count_due() {
             let started_at = Instant::now();
-            promises.blocking(count_lost).await;
+            member.blocking(count_lost).await;
             self.schedule.after_loss_count(started_at.elapsed());
         }
         found.due
@@ -112,7 +110,7 @@ impl ReplicationMonitor {
     fn start_repair(&mut self, paths: PathsByCache) {
         let (done, result) = oneshot::channel();
         let repair = self.repair.clone();
-        self.tasks.spawn(async move {
+        self.member.context.tasks.spawn(async move {
             // Nobody receives the result if the node is stopping.
             let _ = done.send(repair.run(paths).await);
         });

@@ -9,22 +9,22 @@ use std::time::{Duration, Instant};
 use attic_store::CollectionOptions;
 
 use crate::cluster::log_writer::HasLogWriter;
+use crate::cluster::member::Member;
 use crate::cluster::network::path_version::PathVersion;
-use crate::cluster::paths::planner::PathPlanner;
 use crate::cluster::replica::change_error::LogChangeError;
 use crate::local_node::rows::for_each_row;
 use crate::sys::worker::{CpuShare, Worker};
 
 /// The worker that evicts those paths and then collects garbage. It runs only on the node of a CI job.
 pub(super) struct PulledPathEvictor {
-    planner: Arc<PathPlanner>,
+    member: Arc<Member>,
     garbage: UncollectedGarbage,
 }
 
 impl PulledPathEvictor {
-    pub(super) fn new(planner: &Arc<PathPlanner>) -> Self {
+    pub(super) fn new(member: &Arc<Member>) -> Self {
         Self {
-            planner: Arc::clone(planner),
+            member: Arc::clone(member),
             garbage: UncollectedGarbage::default(),
         }
     }
@@ -39,17 +39,17 @@ impl Worker for PulledPathEvictor {
 
     async fn step(&mut self) -> Result<Duration, LogChangeError> {
         let started_at = Instant::now();
-        let store = self.planner.promises.context.local.store.clone();
+        let store = self.member.context.local.store.clone();
         if store.usage().pack_bytes < COLLECT_LEN_MIN {
             return Ok(PAUSE_MIN);
         }
-        let evicted_bytes = self.planner.blocking(evict_pulled).await?;
+        let evicted_bytes = self.member.blocking(evict_pulled).await?;
         if self.garbage.should_collect(evicted_bytes) {
             let options = CollectionOptions {
                 dry_run: false,
                 full: true,
             };
-            let collection = self.planner.blocking(move |_| store.collect(&options));
+            let collection = self.member.blocking(move |_| store.collect(&options));
             let freed_bytes = collection.await?.freed_bytes;
             self.garbage.bytes = self.garbage.bytes.saturating_sub(freed_bytes);
         }
@@ -79,8 +79,8 @@ impl UncollectedGarbage {
 
 /// Evicts the paths that another cache has too, once a server or enough other members have promised them. Returns their
 /// compressed size.
-pub(crate) fn evict_pulled(planner: &PathPlanner) -> Result<u64, LogChangeError> {
-    let context = &planner.promises.context;
+pub(crate) fn evict_pulled(member: &Member) -> Result<u64, LogChangeError> {
+    let context = &member.context;
     let store = &context.local.store;
     let caches = context.local.caches.shared();
     if caches.len() < 2 {
@@ -88,7 +88,7 @@ pub(crate) fn evict_pulled(planner: &PathPlanner) -> Result<u64, LogChangeError>
     }
     let mut evicted_bytes = 0;
     for cache in &caches {
-        let members = planner.promises.cache_members(cache.id);
+        let members = context.cache_members(cache.id);
         let mut spare = Vec::new();
         for_each_row(&context.local, cache, |row| {
             let version = PathVersion::of(&row.info);
@@ -110,7 +110,7 @@ pub(crate) fn evict_pulled(planner: &PathPlanner) -> Result<u64, LogChangeError>
             continue;
         }
         let hashes: Vec<_> = spare.iter().map(|(hash, _)| *hash).collect();
-        planner.evict(cache.id, &hashes)?;
+        member.planner.evict(cache.id, &hashes)?;
         for (hash, file_size) in spare {
             // `evict` leaves a pinned path in the store, so only the paths that are gone count.
             if store.path(&cache.name, &hash)?.is_none() {

@@ -13,9 +13,10 @@ use tokio::time::{Instant, sleep};
 use crate::cluster::directory::events::{ClusterEvent, EventSubscription};
 use crate::cluster::directory::view::PathKey;
 use crate::cluster::log_writer::HasLogWriter;
+use crate::cluster::member::Member;
 use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::network::query::HASHES_MAX;
-use crate::cluster::paths::planner::{DeferredActions, PathPlanner, PlanFailure};
+use crate::cluster::paths::planner::{DeferredActions, PlanFailure};
 use crate::cluster::replica::change_error::{LogChangeError, log_failure};
 use crate::jobs::copies::attachments::AttachmentCopier;
 use crate::jobs::copies::handover::hand_over_batch;
@@ -25,7 +26,7 @@ use crate::sys::worker::{CpuShare, UNTIL_WOKEN, Worker};
 
 /// The worker that drains the path queue. A path that is not finished returns to the queue with a growing pause.
 pub(super) struct PathQueueWorker {
-    planner: Arc<PathPlanner>,
+    member: Arc<Member>,
     responder: Arc<PromiseResponder>,
     copier: Arc<AttachmentCopier>,
     peers_changed: EventSubscription,
@@ -47,8 +48,8 @@ impl Worker for PathQueueWorker {
     }
 
     async fn step(&mut self) -> Result<Duration, Arc<LogChangeError>> {
-        let queue = &self.planner.promises.queue;
-        let events = &self.planner.context.events;
+        let queue = &self.member.promises.queue;
+        let events = &self.member.context.events;
         let mut due = BTreeMap::<CacheId, BTreeMap<StorePathHash, u32>>::new();
         for ((id, hash), failures) in queue.paths.take_due(HASHES_MAX) {
             due.entry(id).or_default().insert(hash, failures);
@@ -60,8 +61,12 @@ impl Worker for PathQueueWorker {
                 self.failing.remove(&(id, *hash));
             }
             let (remaining, failure) = self
-                .planner
-                .blocking(move |planner| planner.try_plan_paths(id, &hashes, PlanTrigger::Queue))
+                .member
+                .blocking(move |member| {
+                    member
+                        .planner
+                        .try_plan_paths(id, &hashes, PlanTrigger::Queue)
+                })
                 .await;
             if let Some(PlanFailure { paths, error }) = failure {
                 self.failing
@@ -99,7 +104,7 @@ impl Worker for PathQueueWorker {
     /// The queue decides when to wake, so that the worker's pause after an error does not delay other paths. A change
     /// of the connected members brings the retries forward, since they may succeed now.
     async fn woken(&mut self) {
-        let paths = &self.planner.promises.queue.paths;
+        let paths = &self.member.promises.queue.paths;
         tokio::select! {
             () = sleep(paths.until_due().unwrap_or(UNTIL_WOKEN)) => {}
             () = paths.changed() => {}
@@ -112,13 +117,13 @@ impl Worker for PathQueueWorker {
 
 impl PathQueueWorker {
     pub(super) fn new(
-        planner: &Arc<PathPlanner>,
+        member: &Arc<Member>,
         responder: &Arc<PromiseResponder>,
         copier: &Arc<AttachmentCopier>,
     ) -> Self {
         Self {
-            peers_changed: planner.context.events.subscribe(ClusterEvent::PeersChanged),
-            planner: Arc::clone(planner),
+            peers_changed: member.context.events.subscribe(ClusterEvent::PeersChanged),
+            member: Arc::clone(member),
             responder: Arc::clone(responder),
             copier: Arc::clone(copier),
             pause_min: Duration::ZERO,
@@ -171,11 +176,11 @@ impl PathQueueWorker {
         let mut unfinished = Vec::new();
         if !batch.missing_copies.is_empty() {
             let requester =
-                PromiseRequester::new(Arc::clone(&self.responder), id, SearchGoal::Repair);
+                PromiseRequester::new(&self.member, &self.responder, id, SearchGoal::Repair);
             for versions in batch.missing_copies.chunks(HASHES_MAX) {
                 requester.search(versions).await;
             }
-            let queue = &self.planner.promises.queue;
+            let queue = &self.member.promises.queue;
             queue.request_sweep(SweepDepth::Copies);
         }
         if !batch.with_attachments.is_empty() {
@@ -185,8 +190,8 @@ impl PathQueueWorker {
             unfinished.extend(batch.rivals.iter().map(|version| version.hash));
             // If a rival does not fit here, the planner may delete the stored version without fetching it.
             let too_large = self.responder.fetch_copies(id, batch.rivals).await;
-            self.planner
-                .blocking(move |planner| planner.act(id, &too_large, PlanTrigger::NoCapacity))
+            self.member
+                .blocking(move |member| member.planner.act(id, &too_large, PlanTrigger::NoCapacity))
                 .await;
         }
         if !batch.only_attachments.is_empty() {
@@ -205,7 +210,14 @@ impl PathQueueWorker {
             .map(|version| (version.hash, &SOON))
             .collect();
         let mut taken = Vec::new();
-        let searched = hand_over_batch(&self.responder, id, versions, SearchGoal::Yield).await;
+        let searched = hand_over_batch(
+            &self.member,
+            &self.responder,
+            id,
+            versions,
+            SearchGoal::Yield,
+        )
+        .await;
         for (version, search) in searched {
             if search.successor_of_handover().is_some() {
                 taken.push(version.hash);
@@ -216,8 +228,8 @@ impl PathQueueWorker {
             }
         }
         if !taken.is_empty() {
-            let planner = &self.planner;
-            let evicted = planner.blocking(move |planner| planner.evict(id, &taken));
+            let member = &self.member;
+            let evicted = member.blocking(move |member| member.planner.evict(id, &taken));
             log_failure(evicted.await);
         }
         retries

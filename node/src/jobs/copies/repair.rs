@@ -16,10 +16,10 @@ use tokio::time::{Instant, sleep};
 use crate::api::cluster::CopyShortageCause;
 use crate::cluster::context::ClusterContext;
 use crate::cluster::log_writer::HasLogWriter;
+use crate::cluster::member::Member;
 use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::network::query::HASHES_MAX;
 use crate::cluster::paths::flush::flush;
-use crate::cluster::paths::planner::PathPlanner;
 use crate::cluster::paths::promises::shortage::StuckRepairs;
 use crate::cluster::provenance::is_upstream;
 use crate::jobs::copies::requester::PromiseRequester;
@@ -29,7 +29,7 @@ use crate::jobs::copies::shortfalls::{PathsByCache, SOLE_MAX, sole_paths};
 /// Runs repairs. The replication monitor starts one after it has counted copies, and a stopping node runs a short one.
 #[derive(Clone)]
 pub(crate) struct CopyRepairer {
-    pub(super) planner: Arc<PathPlanner>,
+    member: Arc<Member>,
     responder: Arc<PromiseResponder>,
 }
 
@@ -42,9 +42,9 @@ pub(super) struct RepairResult {
 }
 
 impl CopyRepairer {
-    pub(crate) fn new(planner: &Arc<PathPlanner>, responder: &Arc<PromiseResponder>) -> Self {
+    pub(crate) fn new(member: &Arc<Member>, responder: &Arc<PromiseResponder>) -> Self {
         Self {
-            planner: Arc::clone(planner),
+            member: Arc::clone(member),
             responder: Arc::clone(responder),
         }
     }
@@ -60,7 +60,7 @@ impl CopyRepairer {
         let mut clients = ClientActivityDetector::default();
         let mut result = RepairResult::default();
         while let Some((id, hashes, requester)) = caches.pop_front() {
-            let requests = self.planner.context.local.metrics.client_requests();
+            let requests = self.member.context.local.metrics.client_requests();
             let yields = clients.is_active(requests) && is_long;
             let len_max = if yields { YIELDING_LEN } else { HASHES_MAX };
             let (batch, rest) = hashes.split_at(hashes.len().min(len_max));
@@ -79,7 +79,7 @@ impl CopyRepairer {
     }
 
     fn requester(&self, id: CacheId) -> PromiseRequester {
-        PromiseRequester::new(Arc::clone(&self.responder), id, SearchGoal::Repair)
+        PromiseRequester::new(&self.member, &self.responder, id, SearchGoal::Repair)
     }
 
     /// Requests copies of the paths that still need them according to the planner. Its other actions are left to
@@ -93,8 +93,8 @@ impl CopyRepairer {
     ) -> bool {
         let hashes = hashes.to_vec();
         let planned = self
-            .planner
-            .blocking(move |planner| planner.act(id, &hashes, PlanTrigger::Sweep));
+            .member
+            .blocking(move |member| member.planner.act(id, &hashes, PlanTrigger::Sweep));
         let mut versions = Vec::new();
         for (hash, action) in planned.await {
             if let PathAction::RequestCopies(nar) = action {
@@ -119,12 +119,11 @@ impl CopyRepairer {
         searches: &[PromiseSearch],
         stuck: &mut StuckRepairs,
     ) {
-        let keeps_all = self.planner.context.local.config.cluster.copies == CopyPolicy::All;
+        let keeps_all = self.member.context.local.config.cluster.copies == CopyPolicy::All;
         let mut single_copy = Vec::new();
         let mut without_capacity = Vec::new();
         for (version, search) in versions.iter().zip(searches) {
-            if keeps_all && search.reply_of(self.planner.context.me) == Some(KeepReply::NoCapacity)
-            {
+            if keeps_all && search.reply_of(self.member.context.me) == Some(KeepReply::NoCapacity) {
                 without_capacity.push(version.hash);
             }
             if search.is_complete() || search.has(KeepReply::Working) {
@@ -144,8 +143,8 @@ impl CopyRepairer {
         if single_copy.is_empty() && without_capacity.is_empty() {
             return;
         }
-        let counted = self.planner.promises.blocking(move |promises| {
-            let ClusterContext { local, view, .. } = &promises.context;
+        let counted = self.member.blocking(move |member| {
+            let ClusterContext { local, view, .. } = &member.context;
             let Some(cache) = local.caches.find_shared(&id) else {
                 return (0, true, without_capacity.len());
             };
@@ -159,7 +158,7 @@ impl CopyRepairer {
                 let record = view.unverified_path(id, hash);
                 record.is_none_or(|record| !is_upstream(local, &cache, &record.info))
             });
-            let members = promises.cache_members(id);
+            let members = member.context.cache_members(id);
             let is_on_server = single_copy
                 .iter()
                 .all(|hash| members.is_kept_by_server(&view.directory(), *hash));
@@ -177,12 +176,11 @@ impl CopyRepairer {
 
     /// Announces the latest pushes before a stop, and has members copy the sole paths. The caller limits the time.
     pub(crate) async fn hand_over_pushes(&self) {
-        let context = &self.planner.context;
-        let promises = &self.planner.promises;
-        flush(&promises.writer, context).await;
+        let context = &self.member.context;
+        flush(context).await;
         while !context.network.peers().is_empty() {
             let mut is_in_transfer = false;
-            for (id, hashes) in promises.blocking(sole_paths).await {
+            for (id, hashes) in self.member.blocking(sole_paths).await {
                 let requester = self.requester(id);
                 let mut stuck = StuckRepairs::default();
                 is_in_transfer |= self.request(id, &requester, &hashes, &mut stuck).await;
@@ -197,14 +195,14 @@ impl CopyRepairer {
     /// Logs an estimate of the number of sole paths. If their list is cut off at `SOLE_MAX`, all paths with too few
     /// copies are counted instead. The list omits unannounced pushes, so their number is a lower bound as well.
     pub(crate) async fn warn_of_sole_pushes(&self) {
-        let context = &self.planner.context;
-        let sole = self.planner.promises.blocking(sole_paths).await;
+        let context = &self.member.context;
+        let sole = self.member.blocking(sole_paths).await;
         let mut paths = sole.values().flatten().count() as u64;
         if paths >= SOLE_MAX as u64 {
-            paths = paths.max(self.planner.promises.shortage.missing().paths);
+            paths = paths.max(self.member.promises.shortage.missing().paths);
         }
         if context.local.config.cluster.replicas > 1 && !context.view.is_only_member() {
-            paths = paths.max(self.planner.announcer.count_pending() as u64);
+            paths = paths.max(self.member.announcer.count_pending() as u64);
         }
         if paths > 0 {
             tracing::warn!(

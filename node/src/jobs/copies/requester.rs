@@ -14,15 +14,16 @@ use futures::future::join_all;
 use parking_lot::Mutex;
 
 use crate::cluster::log_writer::HasLogWriter;
+use crate::cluster::member::Member;
 use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::network::query::KeepPathsRequest;
-use crate::cluster::paths::promises::PromiseLedger;
 use crate::jobs::copies::responder::PromiseResponder;
 use crate::sys::task::blocking;
 
 /// Requests promises for the paths of one cache, during a repair or a handover. During a repair, a member that refuses
 /// all of a large request is skipped for a moment, because a new member declines until it has the logs.
 pub(crate) struct PromiseRequester {
+    member: Arc<Member>,
     responder: Arc<PromiseResponder>,
     cache: CacheId,
     goal: SearchGoal,
@@ -30,9 +31,15 @@ pub(crate) struct PromiseRequester {
 }
 
 impl PromiseRequester {
-    pub(crate) fn new(responder: Arc<PromiseResponder>, cache: CacheId, goal: SearchGoal) -> Self {
+    pub(crate) fn new(
+        member: &Arc<Member>,
+        responder: &Arc<PromiseResponder>,
+        cache: CacheId,
+        goal: SearchGoal,
+    ) -> Self {
         Self {
-            responder,
+            member: Arc::clone(member),
+            responder: Arc::clone(responder),
             cache,
             goal,
             recent_refusals: Mutex::default(),
@@ -41,8 +48,7 @@ impl PromiseRequester {
 
     /// Runs the search for each version to its end. `versions` must fit into one request (`HASHES_MAX`).
     pub(crate) async fn search(&self, versions: &[PathVersion]) -> Vec<PromiseSearch> {
-        let promises = &self.responder.promises;
-        let searches = begin_searches(promises, self.cache, versions.to_vec(), self.goal).await;
+        let searches = begin_searches(&self.member, self.cache, versions.to_vec(), self.goal).await;
         run_searches(searches, versions, |node, versions| {
             self.request_promises(node, versions)
         })
@@ -57,7 +63,7 @@ impl PromiseRequester {
         {
             return vec![*reply; count];
         }
-        let context = &self.responder.context;
+        let context = &self.member.context;
         let cache = self.cache;
         let is_handover = self.goal != SearchGoal::Repair;
         // The member that takes over must have read the members' logs up to these positions, to know these paths.
@@ -96,16 +102,16 @@ impl PromiseRequester {
 }
 
 pub(super) async fn begin_searches(
-    promises: &Arc<PromiseLedger>,
+    member: &Arc<Member>,
     cache: CacheId,
     versions: Vec<PathVersion>,
     goal: SearchGoal,
 ) -> Vec<PromiseSearch> {
-    let started = promises.blocking(move |promises| {
-        let members = promises.cache_members(cache);
+    let started = member.blocking(move |member| {
+        let members = member.context.cache_members(cache);
         let mut searches = Vec::new();
         for version in versions {
-            searches.push(promises.context.view.read(|directory, log| {
+            searches.push(member.context.view.read(|directory, log| {
                 let copies = members.copies(directory, version.hash, version.nar);
                 members.start_search(directory, log, &copies, goal)
             }));

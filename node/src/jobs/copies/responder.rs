@@ -20,16 +20,13 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
 use crate::caches::SharedCache;
-use crate::cluster::context::ClusterContext;
 use crate::cluster::log_writer::{HasLogWriter, LogWriter};
+use crate::cluster::member::Member;
 use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::network::query::KeepPathsRequest;
+use crate::cluster::paths::promises::LogWriteFuture;
 use crate::cluster::paths::promises::capacity::ReservationKind;
-use crate::cluster::paths::promises::{LogWriteFuture, PromiseLedger};
 use crate::cluster::replica::change_error::log_failure;
-use crate::cluster::start::LogWritingComponents;
-use crate::cluster::tasks::ClusterTasks;
-use crate::fetch::download::spec::DownloadPurpose;
 use crate::fetch::source::cluster_path::ClusterPathFetcher;
 use crate::jobs::copies::eviction::is_safe_elsewhere;
 use crate::sys::expiring_map::{ExpiringMap, expiring_map};
@@ -37,10 +34,8 @@ use crate::sys::expiring_map::{ExpiringMap, expiring_map};
 /// Replies to the keep requests of other members, and of this node's own repairs. It replies `Promised` only once the
 /// promise is in the log, and runs at most one fetch or check for each version.
 pub(crate) struct PromiseResponder {
-    pub(crate) context: ClusterContext,
-    pub(crate) promises: Arc<PromiseLedger>,
+    member: Arc<Member>,
     paths: Arc<ClusterPathFetcher>,
-    tasks: ClusterTasks,
     state: Mutex<ResponderState>,
 }
 
@@ -80,28 +75,22 @@ struct CopyInProgress {
 impl Drop for CopyInProgress {
     fn drop(&mut self) {
         let responder = &self.responder;
-        responder.promises.capacity.end_reservation(self.len);
+        responder.member.promises.capacity.end_reservation(self.len);
         let key = (self.id, self.version);
         responder.state.lock().working.remove(&key);
     }
 }
 
 impl PromiseResponder {
-    pub(crate) fn new(
-        parts: &LogWritingComponents,
-        paths: Arc<ClusterPathFetcher>,
-        tasks: ClusterTasks,
-    ) -> Self {
+    pub(crate) fn new(member: Arc<Member>, paths: Arc<ClusterPathFetcher>) -> Self {
         let state = ResponderState {
             working: BTreeSet::new(),
             failed: expiring_map(FAILED_TTL, REMEMBERED_MAX),
             checked: expiring_map(CHECKED_TTL, REMEMBERED_MAX),
         };
         Self {
-            context: paths.context.clone(),
-            promises: Arc::clone(&parts.promises),
+            member,
             paths,
-            tasks,
             state: Mutex::new(state),
         }
     }
@@ -115,11 +104,12 @@ impl PromiseResponder {
         let deadline = Instant::now() + REPLY_WITHIN;
         let id = request.cache;
         let declined = vec![KeepReply::Declined; request.versions.len()];
-        let Some(cache) = self.context.local.caches.find_shared(&id) else {
+        let context = &self.member.context;
+        let Some(cache) = context.local.caches.find_shared(&id) else {
             return declined;
         };
         // `left` is set from when this node leaves the cluster until it has rejoined and reconciled the cache's paths.
-        if self.promises.is_leaving() || cache.settings.left.is_some() {
+        if self.member.promises.is_leaving() || cache.settings.left.is_some() {
             return declined;
         }
         let _ = timeout_at(deadline, self.look_up_unannounced(from, &request)).await;
@@ -136,12 +126,14 @@ impl PromiseResponder {
                 KeepAction::Reply(reply) => reply,
                 KeepAction::Promise => KeepReply::Promised,
                 KeepAction::Check(work, nar) => {
-                    self.tasks.spawn(work.check(cache.clone(), nar));
+                    context.tasks.spawn(work.check(cache.clone(), nar));
                     KeepReply::Working
                 }
                 KeepAction::Fetch(work, record) => {
                     let (begins, has_begun) = oneshot::channel();
-                    self.tasks.spawn(work.fetch(cache.clone(), record, begins));
+                    context
+                        .tasks
+                        .spawn(work.fetch(cache.clone(), record, begins));
                     begun.push(has_begun);
                     KeepReply::Working
                 }
@@ -173,7 +165,7 @@ impl PromiseResponder {
             is_handover: false,
             frontiers: Vec::new(),
         };
-        let replies = self.handle_request(self.context.me, request).await;
+        let replies = self.handle_request(self.member.context.me, request).await;
         versions
             .into_iter()
             .zip(replies)
@@ -187,13 +179,13 @@ impl PromiseResponder {
         let id = request.cache;
         let mut versions = request.versions.clone();
         let unannounced = self.blocking(move |responder| {
-            let view = &responder.context.view;
+            let view = &responder.member.context.view;
             let may_request = view.may_write(from, id);
             versions.retain(|version| may_request && !view.is_announced(id, &version.hash));
             versions
         });
         let unannounced = unannounced.await.into_iter();
-        join_all(unannounced.map(|version| self.paths.finder.find_path(id, version.hash))).await;
+        join_all(unannounced.map(|version| self.member.finder.find_path(id, version.hash))).await;
     }
 
     /// Decides the task for each path, and promises those that are ready. Also returns the wait for those promises.
@@ -204,14 +196,15 @@ impl PromiseResponder {
         request: &KeepPathsRequest,
         deadline: Instant,
     ) -> Result<(Vec<KeepAction>, LogWriteFuture), StoreError> {
-        let members = self.promises.cache_members(cache.id);
+        let members = self.member.context.cache_members(cache.id);
         let handover = request.is_handover.then_some(&request.frontiers[..]);
         let mut tasks = Vec::new();
         let mut ready = Vec::new();
+        let local = &self.member.context.local;
         for version in &request.versions {
-            let row = self.context.local.store.path(&cache.name, &version.hash)?;
+            let row = local.store.path(&cache.name, &version.hash)?;
             let stored = row.as_ref().map(|row| PathVersion::of(&row.info));
-            let request = self.context.view.read(|directory, log| {
+            let request = self.member.context.view.read(|directory, log| {
                 let copies = members.copies(directory, version.hash, version.nar);
                 let stored = stored.map(PathVersion::tag);
                 members.evaluate_request(directory, log, &copies, from, handover, stored)
@@ -242,8 +235,9 @@ impl PromiseResponder {
     /// Returns whether the requester, another member or the bucket can send the version. The requester may have the NAR
     /// unannounced, so it counts whenever it is connected.
     fn may_fetch(&self, members: &CacheMembers, requester: NodeId, version: PathVersion) -> bool {
+        let view = &self.member.context.view;
         members.is_connected(requester)
-            || members.is_in_reach(&self.context.view.directory(), version.hash, version.nar)
+            || members.is_in_reach(&view.directory(), version.hash, version.nar)
     }
 
     /// Decides on a stored version. A promise prevents eviction, so it needs space, unless the path is safe elsewhere:
@@ -265,7 +259,7 @@ impl PromiseResponder {
         };
         let len = self.file_size(row)?;
         let step = request.next_step(copy_state, || {
-            is_safe_elsewhere(&self.promises, cache, &row.info)
+            is_safe_elsewhere(&self.member, cache, &row.info)
                 || work
                     .as_mut()
                     .is_some_and(|work| work.reserve(len, ReservationKind::Stored))
@@ -296,17 +290,19 @@ impl PromiseResponder {
         {
             return Ok(KeepAction::Reply(reply));
         }
-        let view = &self.context.view;
+        let view = &self.member.context.view;
         let record = match other {
             Some(_) => view.path(cache.id, &version.hash).map(Arc::new),
             None => view
                 .version(cache.id, &version.hash, version.nar)
                 .map(Arc::new)
-                .or_else(|| self.paths.finder.found_by_query(cache.id, &version.hash)),
+                .or_else(|| self.member.finder.found_by_query(cache.id, &version.hash)),
         };
         let record = record.filter(|record| PathVersion::of(&record.info) == version);
         let freed = match &other {
-            Some(other) if self.promises.is_promised(cache.id, other) => self.file_size(other)?,
+            Some(other) if self.member.promises.is_promised(cache.id, other) => {
+                self.file_size(other)?
+            }
             Some(_) | None => 0,
         };
         let mut work = self.begin_work(cache.id, version);
@@ -319,7 +315,7 @@ impl PromiseResponder {
             let (Some(work), Some(record)) = (&mut work, &record) else {
                 return false;
             };
-            let kind = if is_safe_elsewhere(&self.promises, cache, &record.info) {
+            let kind = if is_safe_elsewhere(&self.member, cache, &record.info) {
                 ReservationKind::Evictable
             } else {
                 ReservationKind::Fetched
@@ -338,13 +334,13 @@ impl PromiseResponder {
     fn recent_refusal(&self, id: CacheId, version: PathVersion) -> Option<KeepReply> {
         let key = (id, version);
         let failed = self.state.lock().failed.find(&key, now())?.clone();
-        let holders = self.paths.finder.holders(&failed.nar);
+        let holders = self.member.finder.holders(&failed.nar);
         let has_tried_all = holders.iter().all(|node| failed.holders.contains(node));
         has_tried_all.then_some(failed.reply)
     }
 
     fn file_size(&self, row: &PathRow) -> Result<u64, StoreError> {
-        let nar = self.context.local.store.nar(&row.info.nar_hash)?;
+        let nar = self.member.context.local.store.nar(&row.info.nar_hash)?;
         Ok(nar.map_or(0, |nar| nar.file_size))
     }
 
@@ -362,17 +358,21 @@ impl PromiseResponder {
         })
     }
 
-    /// Runs [`PromiseLedger::promise`], and queues the paths so that their build logs and realisations are fetched.
+    /// Runs `PromiseLedger::promise`, and queues the paths so that their build logs and realisations are fetched.
     fn promise(
         &self,
         cache: &SharedCache,
         versions: &[PathVersion],
     ) -> Result<(Vec<PathVersion>, LogWriteFuture), StoreError> {
-        let (promised, logged) = self.promises.promise(cache, versions)?;
-        let view = &self.context.view;
+        let (promised, logged) = self.member.promises.promise(cache, versions)?;
+        let view = &self.member.context.view;
         for version in &promised {
             if view.directory().has_attachments(cache.id, version.hash) {
-                self.promises.queue.paths.add((cache.id, version.hash));
+                self.member
+                    .promises
+                    .queue
+                    .paths
+                    .add((cache.id, version.hash));
             }
         }
         Ok((promised, logged))
@@ -380,7 +380,7 @@ impl PromiseResponder {
 
     /// Reads a stored NAR and compares it with its hash. Only a match is remembered in `checked`.
     fn check(&self, nar: &NarHash) -> Result<bool, StoreError> {
-        let is_intact = self.context.local.store.verify_stored_nar(nar)?;
+        let is_intact = self.member.context.local.store.verify_stored_nar(nar)?;
         if is_intact {
             self.state.lock().checked.insert(*nar, (), 1, now());
         }
@@ -391,7 +391,7 @@ impl PromiseResponder {
 impl CopyInProgress {
     /// Reserves space for the path until the work is over. Returns false if it does not fit.
     fn reserve(&mut self, len: u64, kind: ReservationKind) -> bool {
-        let capacity = &self.responder.promises.capacity;
+        let capacity = &self.responder.member.promises.capacity;
         let fits = len == 0 || log_failure(capacity.reserve(len, kind)) == Some(true);
         if fits {
             self.len = len;
@@ -414,20 +414,21 @@ impl CopyInProgress {
 
     /// Downloads and promises the version, or remembers the failure. Dropping `begins` tells that the download starts.
     async fn fetch(self, cache: SharedCache, record: Arc<PathRecord>, begins: oneshot::Sender<()>) {
-        let PromiseResponder { paths, state, .. } = &*self.responder;
+        let PromiseResponder {
+            member,
+            paths,
+            state,
+        } = &*self.responder;
         let Ok(permit) = paths.copy_permits.acquire().await else {
             return;
         };
         drop(begins);
         let hash = record.info.nar_hash;
-        let holders = paths.finder.holders(&hash);
+        let holders = member.finder.holders(&hash);
         let nar = paths.nar_for_copy(&cache, record);
-        let has_capacity = paths.downloads.can_keep(&nar.spec()).await;
+        let has_capacity = paths.can_keep(&*nar).await;
         // The handle keeps the path from being evicted until it is promised. A download logs its failure.
-        if has_capacity
-            && let Ok(handle) = paths.downloads.start_spooled(nar, DownloadPurpose::Copy)
-            && handle.until_stored().await.is_ok()
-        {
+        if has_capacity && let Some(_download) = paths.store(nar).await {
             drop(permit);
             if self.promise(cache).await {
                 state.lock().checked.insert(hash, (), 1, now());
@@ -458,7 +459,7 @@ impl CopyInProgress {
 
 impl HasLogWriter for PromiseResponder {
     fn writer(&self) -> &LogWriter {
-        &self.promises.writer
+        &self.member.context.log
     }
 }
 

@@ -7,8 +7,7 @@ use std::time::Duration;
 use attic_p2p::copies::SweepDepth;
 
 use crate::cluster::log_writer::HasLogWriter;
-use crate::cluster::paths::announce::PathAnnouncer;
-use crate::cluster::paths::planner::PathPlanner;
+use crate::cluster::member::Member;
 use crate::cluster::replica::change_error::LogChangeError;
 use crate::jobs::copies::monitor::ReplicationMonitor;
 use crate::jobs::copies::schedule::RepairSchedule;
@@ -18,7 +17,7 @@ use crate::sys::worker::Worker;
 
 /// The worker that runs both scans in turn, so that only one runs at a time.
 pub(super) struct PathScanWorker {
-    planner: Arc<PathPlanner>,
+    member: Arc<Member>,
     sweeper: StoreSweeper,
     monitor: ReplicationMonitor,
     /// Whether the first step has run. That step waits until this node's queued records are written, and completes the
@@ -27,10 +26,10 @@ pub(super) struct PathScanWorker {
 }
 
 impl PathScanWorker {
-    pub(super) fn new(planner: &Arc<PathPlanner>, monitor: ReplicationMonitor) -> Self {
+    pub(super) fn new(member: &Arc<Member>, monitor: ReplicationMonitor) -> Self {
         Self {
-            planner: Arc::clone(planner),
-            sweeper: StoreSweeper::new(planner),
+            member: Arc::clone(member),
+            sweeper: StoreSweeper::new(member),
             monitor,
             has_started: false,
         }
@@ -46,9 +45,10 @@ impl Worker for PathScanWorker {
 
     async fn step(&mut self) -> Result<Duration, LogChangeError> {
         if !self.has_started {
-            let announcer = &self.planner.announcer;
-            announcer.writer.written().await;
-            announcer.blocking(PathAnnouncer::review_removals).await;
+            let member = &self.member;
+            member.context.log.written().await;
+            let reviewed = member.blocking(|member| member.announcer.review_removals());
+            reviewed.await;
             self.monitor.schedule = RepairSchedule::new();
             self.has_started = true;
         }
@@ -66,7 +66,7 @@ impl Worker for PathScanWorker {
 
     async fn woken(&mut self) {
         tokio::select! {
-            () = self.planner.promises.queue.sweep_requested.notified() => {}
+            () = self.member.promises.queue.sweep_requested.notified() => {}
             () = self.monitor.wait_for_change() => {}
         }
     }

@@ -11,8 +11,8 @@ use attic_store::StorePathHash;
 
 use crate::caches::SharedCache;
 use crate::cluster::context::ClusterContext;
+use crate::cluster::member::Member;
 use crate::cluster::network::path_version::PathVersion;
-use crate::cluster::paths::promises::PromiseLedger;
 use crate::cluster::paths::promises::shortage::UncopiedPushes;
 use crate::cluster::paths::sole_copies::SoleCopyFinder;
 
@@ -31,19 +31,19 @@ pub(crate) struct ShortfallSummary {
 }
 
 /// Counts the shortfalls for `status`, and lists those to repair.
-pub(crate) fn find_shortfalls(promises: &PromiseLedger) -> ShortfallSummary {
+pub(crate) fn find_shortfalls(member: &Member) -> ShortfallSummary {
     // The `status` command combines this scan's result with the pushes that this node has logged after `log_end`. The
     // position is read before the scan, so that a push during the scan is not missed by both.
-    let log_end = promises.context.view.log_end();
-    let shared = promises.context.local.caches.shared();
+    let log_end = member.context.view.log_end();
+    let shared = member.context.local.caches.shared();
     let caches: Vec<SoleCopyFinder<'_>> = shared
         .into_iter()
-        .map(|cache| SoleCopyFinder::for_own_builds(promises, cache))
+        .map(|cache| SoleCopyFinder::for_own_builds(&member.context, cache))
         .filter(SoleCopyFinder::is_replicated)
         .collect();
     let mut shortfalls = ShortfallSummary::default();
     let mut pushes = PathsByCache::new();
-    for found in scan_shortfalls(promises) {
+    for found in scan_shortfalls(&member.context) {
         let FoundShortfall { cache, version, .. } = found;
         if found.location == CopyLocation::SolePush {
             pushes.entry(cache).or_default().push(version.hash);
@@ -56,7 +56,7 @@ pub(crate) fn find_shortfalls(promises: &PromiseLedger) -> ShortfallSummary {
     }
     for copies in caches {
         let only_here = pushes.remove(&copies.cache.id).unwrap_or_default();
-        let sole = sample_unreplicated_pushes(&promises.context, &copies, &only_here, log_end);
+        let sole = sample_unreplicated_pushes(&member.context, &copies, &only_here, log_end);
         shortfalls.uncopied.insert(copies.cache.id, sole);
     }
     shortfalls
@@ -94,13 +94,13 @@ fn sample_unreplicated_pushes(
 }
 
 /// Lists up to [`SOLE_MAX`] stored paths that have too few copies, and none on a peer or in the bucket.
-pub(super) fn sole_paths(promises: &PromiseLedger) -> PathsByCache {
-    let view = &promises.context.view;
+pub(super) fn sole_paths(member: &Member) -> PathsByCache {
+    let view = &member.context.view;
     let mut paths = PathsByCache::new();
     if view.is_only_member() {
         return paths;
     }
-    let sole = scan_shortfalls(promises)
+    let sole = scan_shortfalls(&member.context)
         .filter(|found| found.is_stored && found.shortfall.is_under_replicated)
         .filter(|found| found.location != CopyLocation::OnAnotherMember)
         .filter(|found| !view.is_durable(found.cache, found.version.hash));
@@ -130,12 +130,12 @@ enum CopyLocation {
 }
 
 /// Reads a page at a time, so that the directory is never locked for long.
-fn scan_shortfalls(promises: &PromiseLedger) -> impl Iterator<Item = FoundShortfall> {
-    let caches = promises.context.local.caches.shared();
+fn scan_shortfalls(context: &ClusterContext) -> impl Iterator<Item = FoundShortfall> {
+    let caches = context.local.caches.shared();
     caches.into_iter().flat_map(move |cache| {
-        let first = scan_page(promises, &cache, None);
+        let first = scan_page(context, &cache, None);
         let pages = std::iter::successors(Some(first), move |(_, next)| {
-            next.map(|after| scan_page(promises, &cache, Some(after)))
+            next.map(|after| scan_page(context, &cache, Some(after)))
         });
         pages.flat_map(|(found, _)| found)
     })
@@ -143,13 +143,13 @@ fn scan_shortfalls(promises: &PromiseLedger) -> impl Iterator<Item = FoundShortf
 
 /// Returns the shortfalls in one page of a cache, and the `after` of the next page if there is one.
 fn scan_page(
-    promises: &PromiseLedger,
+    context: &ClusterContext,
     cache: &SharedCache,
     after: Option<StorePathHash>,
 ) -> (Vec<FoundShortfall>, Option<StorePathHash>) {
-    let ClusterContext { local, view, .. } = &promises.context;
-    let me = promises.context.me;
-    let members = promises.cache_members(cache.id);
+    let ClusterContext { local, view, .. } = context;
+    let me = context.me;
+    let members = context.cache_members(cache.id);
     let mut page = Vec::new();
     let next = view.read(|directory, log| {
         directory.scan_paths(cache.id, after, SCAN_PAGE_LEN, |hash, nar| {

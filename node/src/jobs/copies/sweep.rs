@@ -12,13 +12,13 @@ use tokio::time::Instant;
 
 use crate::cluster::directory::events::ClusterEvent;
 use crate::cluster::log_writer::HasLogWriter;
-use crate::cluster::paths::planner::PathPlanner;
+use crate::cluster::member::Member;
 use crate::cluster::replica::change_error::LogChangeError;
 use crate::sys::worker::CpuShare;
 
 /// Runs the requested sweeps for the scan worker in `scans.rs`, with a rest after each to limit the CPU use.
 pub(super) struct StoreSweeper {
-    planner: Arc<PathPlanner>,
+    member: Arc<Member>,
     last_seen: Option<StoreChangeMarker>,
     last_sweep: LastSweep,
 }
@@ -39,9 +39,9 @@ struct LastSweep {
 }
 
 impl StoreSweeper {
-    pub(super) fn new(planner: &Arc<PathPlanner>) -> Self {
+    pub(super) fn new(member: &Arc<Member>) -> Self {
         Self {
-            planner: Arc::clone(planner),
+            member: Arc::clone(member),
             last_seen: None,
             last_sweep: LastSweep::ended_now(Duration::ZERO),
         }
@@ -49,8 +49,8 @@ impl StoreSweeper {
 
     /// Returns the depth of the sweep that should run now, if any, and consumes the requests for it.
     pub(super) fn take_due(&mut self) -> Option<SweepDepth> {
-        let queue = &self.planner.promises.queue;
-        let state = StoreChangeMarker::read(&self.planner);
+        let queue = &self.member.promises.queue;
+        let state = StoreChangeMarker::read(&self.member);
         if self.last_seen.replace(state) != Some(state) {
             queue.request_sweep(SweepDepth::Store);
         }
@@ -64,12 +64,12 @@ impl StoreSweeper {
 
     /// Runs a sweep. If it fails, it is requested again.
     pub(super) async fn run(&mut self, depth: SweepDepth) -> Result<(), LogChangeError> {
-        let planner = &self.planner;
+        let member = &self.member;
         let started_at = Instant::now();
-        let swept = planner.blocking(move |planner| sweep(planner, depth)).await;
+        let swept = member.blocking(move |member| sweep(member, depth)).await;
         match swept {
             Ok(()) => self.last_sweep = LastSweep::ended_now(started_at.elapsed()),
-            Err(_) => planner.promises.queue.requeue_sweep(depth),
+            Err(_) => member.promises.queue.requeue_sweep(depth),
         }
         swept
     }
@@ -77,27 +77,27 @@ impl StoreSweeper {
 
 /// Plans the paths that differ, and brings this node's promises and announcements of stored NARs in line with the
 /// store. A `Records` sweep first completes the removals that have left stale records or no tombstone.
-fn sweep(planner: &PathPlanner, depth: SweepDepth) -> Result<(), LogChangeError> {
+fn sweep(member: &Member, depth: SweepDepth) -> Result<(), LogChangeError> {
     if depth == SweepDepth::Records {
-        planner.announcer.review_removals();
+        member.announcer.review_removals();
     }
-    let planned = planner.sweep(depth);
-    planner.context.events.send(ClusterEvent::DirectoryApplied);
-    planner.promises.withdraw_broken()?;
+    let planned = member.planner.sweep(depth);
+    member.context.events.send(ClusterEvent::DirectoryApplied);
+    member.promises.withdraw_broken()?;
     // While a newly shared cache is announced page by page, the later pages will announce its NARs.
-    if !StoreChangeMarker::read(planner).is_being_announced {
-        planner.announcer.announce_stored_nars()?;
+    if !StoreChangeMarker::read(member).is_being_announced {
+        member.announcer.announce_stored_nars()?;
     }
     planned
 }
 
 impl StoreChangeMarker {
-    fn read(planner: &PathPlanner) -> Self {
-        let store = &planner.context.local.store;
+    fn read(member: &Member) -> Self {
+        let store = &member.context.local.store;
         Self {
             evicted_paths: store.evicted_paths(),
             damaged_nars: store.usage().damaged_nars,
-            is_being_announced: planner.announcer.estimate_unpaged_paths() > 0,
+            is_being_announced: member.announcer.estimate_unpaged_paths() > 0,
         }
     }
 }

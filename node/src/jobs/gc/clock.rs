@@ -5,7 +5,6 @@ use std::time::Duration;
 use futures::StreamExt;
 use tokio::time::{sleep, timeout};
 
-use crate::bucket::SharedBucket;
 use crate::bucket::clock::server_time;
 use crate::cluster::context::ClusterContext;
 use crate::cluster::network::request::ReadClock;
@@ -13,11 +12,8 @@ use crate::sys::clock::unix_now;
 
 /// Returns how far the local clock is ahead of the bucket's, if this node is a keeper, or else of the median of a few
 /// peers. Returns zero if the clock is behind, and `None` if there is no reply.
-pub(crate) async fn clock_ahead(
-    context: &ClusterContext,
-    bucket: Option<&SharedBucket>,
-) -> Option<Duration> {
-    let bucket = bucket.filter(|_| context.is_keeper());
+pub(crate) async fn clock_ahead(context: &ClusterContext) -> Option<Duration> {
+    let bucket = context.bucket.as_ref().filter(|_| context.is_keeper());
     if let Some(shared) = bucket
         && let Ok(Ok(server)) = timeout(TIMEOUT, server_time(shared)).await
     {

@@ -37,8 +37,8 @@ pub(crate) async fn run_collection(
     let started = Instant::now();
     let dry_run = options.dry_run;
     let outcome = run_steps(jobs, options, ExpireOptions { dry_run, by_turn }).await;
-    if !dry_run && let Some(cluster) = jobs.cluster.get() {
-        log_failure(forget_ended_ci_jobs(cluster, by_turn).await);
+    if !dry_run && let Some(member) = jobs.cluster.get() {
+        log_failure(forget_ended_ci_jobs(member, by_turn).await);
     }
     let gc = &jobs.local.metrics.gc;
     let outcome = outcome.map(|(expired, report)| {
@@ -71,10 +71,10 @@ async fn run_steps(
     options: CollectionOptions,
     expiry: ExpireOptions,
 ) -> Result<(ExpiryReport, CollectReport), ExpireError> {
-    let ahead = if let Some(cluster) = jobs.cluster.get()
+    let ahead = if let Some(member) = jobs.cluster.get()
         && needs_clock_check(&jobs.local)
     {
-        clock_ahead(&cluster.context, cluster.bucket.as_deref()).await
+        clock_ahead(&member.context).await
     } else {
         None
     };
@@ -82,16 +82,16 @@ async fn run_steps(
     let expired = blocking(move || {
         // Members first learn of this node's retention periods, and of its reads in all caches.
         if !expiry.dry_run
-            && let Some(cluster) = jobs_for_expiry.cluster.get()
+            && let Some(member) = jobs_for_expiry.cluster.get()
         {
-            cluster.parts.applier.announce_periods()?;
-            cluster.parts.retention.announce_touches(|_, _| true)?;
+            member.applier.announce_periods()?;
+            member.retention.announce_touches(|_, _| true)?;
         }
         expire(&jobs_for_expiry, expiry, ahead)
     });
     let expired = expired.await;
-    if let (Ok(expired), Some(cluster), false) = (&expired, jobs.cluster.get(), expiry.dry_run) {
-        wait_until_removed(&jobs.local.store, &cluster.context, expired.gone.clone()).await;
+    if let (Ok(expired), Some(member), false) = (&expired, jobs.cluster.get(), expiry.dry_run) {
+        wait_until_removed(&jobs.local.store, &member.context, expired.gone.clone()).await;
     }
     let jobs = Arc::clone(jobs);
     let done = blocking(move || {
@@ -204,11 +204,11 @@ impl Worker for PathUseAnnouncer {
     }
 
     async fn step(&mut self) -> Result<Duration, ExpireError> {
-        let Some(cluster) = self.jobs.cluster.get() else {
+        let Some(member) = self.jobs.cluster.get() else {
             return Ok(HOUR);
         };
         let schedule = Arc::clone(&self.schedule);
-        blocking(move || schedule.lock().announce_uses(&cluster)).await
+        blocking(move || schedule.lock().announce_uses(&member)).await
     }
 
     async fn woken(&mut self) {

@@ -13,54 +13,51 @@ use attic_p2p::record::Record;
 use attic_p2p::signed::Signed;
 
 use crate::caches::announced_nar::AnnouncedNar;
+use crate::cluster::context::ClusterContext;
 use crate::cluster::deletion::may_delete;
 use crate::cluster::log_writer::{CommitError, HasLogWriter, PendingCommit};
+use crate::cluster::member::Member;
 use crate::cluster::membership::members::now;
 use crate::cluster::replica::change_error::LogChangeError;
-use crate::jobs::context::JobClusterParts;
 use crate::jobs::gc::clock::clock_ahead;
 use crate::sys::log::chain;
 
 /// Drops the logs of ended jobs, if this node is an administrator. With `by_turn`, only the connected
 /// administrator with the lowest id does so. If two do it, records are merely repeated twice.
 pub(super) async fn forget_ended_ci_jobs(
-    cluster: Arc<JobClusterParts>,
+    member: Arc<Member>,
     by_turn: bool,
 ) -> Result<(), LogChangeError> {
-    let Ok(key) = cluster.parts.member_records.members.admin_key() else {
+    let Ok(key) = member.context.members.admin_key() else {
         return Ok(());
     };
-    let writer = Arc::clone(&cluster.parts.writer);
-    let cluster_for_scan = Arc::clone(&cluster);
-    let mut jobs = writer
-        .blocking(move |_| due_ci_jobs(&cluster_for_scan, now(), by_turn))
-        .await;
+    let due = member.blocking(move |member| due_ci_jobs(&member.context, now(), by_turn));
+    let mut jobs = due.await;
     if jobs.is_empty() {
         return Ok(());
     }
     // A fast clock would drop logs too early, so `may_delete` checks how far this one is ahead of the others.
-    let ahead = clock_ahead(&cluster.context, cluster.bucket.as_deref()).await;
-    writer
-        .blocking(move |_| {
-            if let Err(why) = may_delete(&cluster.context, ahead) {
+    let ahead = clock_ahead(&member.context).await;
+    member
+        .blocking(move |member| {
+            if let Err(why) = may_delete(&member.context, ahead) {
                 tracing::info!(%why, "the logs of ended CI jobs and former members stay");
                 return Ok(());
             }
             if ahead.is_none() {
                 // No peer or bucket confirms the clock, so `now` is capped to discount any recent forward jump of it.
-                let certain = cluster.context.local.store.time_before(LOG_RETENTION)
-                    + LOG_RETENTION.as_secs();
-                jobs = due_ci_jobs(&cluster, now().min(UnixTime(certain)), by_turn);
+                let certain =
+                    member.context.local.store.time_before(LOG_RETENTION) + LOG_RETENTION.as_secs();
+                jobs = due_ci_jobs(&member.context, now().min(UnixTime(certain)), by_turn);
             }
             jobs.chunks(EndedJobs::NODES_MAX)
-                .try_for_each(|jobs| forget_jobs(&cluster, &key, jobs))
+                .try_for_each(|jobs| forget_jobs(member, &key, jobs))
         })
         .await
 }
 
 /// Lists the disconnected jobs whose logs are due to be dropped. It lists none if it is another administrator's turn.
-fn due_ci_jobs(cluster: &JobClusterParts, now: UnixTime, by_turn: bool) -> Vec<NodeId> {
-    let context = &cluster.context;
+fn due_ci_jobs(context: &ClusterContext, now: UnixTime, by_turn: bool) -> Vec<NodeId> {
     let view = &context.view;
     let is_first = view
         .admins()
@@ -82,31 +79,27 @@ fn due_ci_jobs(cluster: &JobClusterParts, now: UnixTime, by_turn: bool) -> Vec<N
 }
 
 /// Repeats the jobs' records, and then checks again, so that only logs with nothing left to repeat are dropped.
-fn forget_jobs(
-    cluster: &JobClusterParts,
-    key: &ClusterKey,
-    jobs: &[NodeId],
-) -> Result<(), LogChangeError> {
-    let writer = &cluster.parts.writer;
-    if writer.is_stuck() {
+fn forget_jobs(member: &Member, key: &ClusterKey, jobs: &[NodeId]) -> Result<(), LogChangeError> {
+    let log = &member.context.log;
+    if log.is_stuck() {
         return Err(CommitError::TimedOut.into());
     }
-    let (_, repeats) = partition_jobs(cluster, jobs);
-    republish(cluster, repeats)?.wait()?;
-    let (nodes, _) = partition_jobs(cluster, jobs);
+    let (_, repeats) = partition_jobs(&member.context, jobs);
+    republish(member, repeats)?.wait()?;
+    let (nodes, _) = partition_jobs(&member.context, jobs);
     let count = nodes.len();
     if count > 0 {
-        let cluster = cluster.parts.member_records.members.cluster();
+        let cluster = member.context.members.cluster();
         let signed = Signed::new(EndedJobs { cluster, nodes }, key);
-        writer.append(vec![Record::Forget(signed)]).wait()?;
+        log.append(vec![Record::Forget(signed)]).wait()?;
         tracing::info!(count, "dropped the logs of ended CI jobs or former members");
     }
     Ok(())
 }
 
 /// Returns the jobs whose logs can be dropped now, and the records that must be repeated before the others can.
-fn partition_jobs(cluster: &JobClusterParts, jobs: &[NodeId]) -> (Vec<NodeId>, RecordsToRepeat) {
-    let view = &cluster.context.view;
+fn partition_jobs(context: &ClusterContext, jobs: &[NodeId]) -> (Vec<NodeId>, RecordsToRepeat) {
+    let view = &context.view;
     let mut forgettable = Vec::new();
     let mut repeats = RecordsToRepeat::default();
     for &job in jobs {
@@ -122,37 +115,34 @@ fn partition_jobs(cluster: &JobClusterParts, jobs: &[NodeId]) -> (Vec<NodeId>, R
     (forgettable, repeats)
 }
 
-fn republish(
-    cluster: &JobClusterParts,
-    repeats: RecordsToRepeat,
-) -> Result<PendingCommit, LogChangeError> {
-    let writer = &cluster.parts.writer;
-    let caches = &cluster.context.local.caches;
+fn republish(member: &Member, repeats: RecordsToRepeat) -> Result<PendingCommit, LogChangeError> {
+    let log = &member.context.log;
+    let caches = &member.context.local.caches;
     let mut commit = PendingCommit::default();
     for (id, hash) in repeats.paths {
-        let view = &cluster.context.view;
-        let merged = view.read(|directory, log| directory.merged_path_record(log, id, hash))?;
+        let view = &member.context.view;
+        let merged = view.read(|directory, logs| directory.merged_path_record(logs, id, hash))?;
         let Some(path) = merged else { continue };
         // A job could announce a private NAR that it never had. Members trust an administrator's record, and would then
         // serve that NAR from their own chunks, so `may_reuse` checks that the cache is entitled to it.
-        if !cluster.paths.provenance.may_reuse(&AnnouncedNar::of(&path)) {
+        if !member.provenance.may_reuse(&AnnouncedNar::of(&path)) {
             continue;
         }
         // The repeat would replace the record of a push that is under way here.
-        if !cluster.parts.announcer.is_pending(id, &hash)
+        if !member.announcer.is_pending(id, &hash)
             && let Some(cache) = caches.find_shared(&id)
             && let Ok(records) = path.into_records()
         {
-            commit.add(writer.append_for(&cache, records));
+            commit.add(log.append_for(&cache, records));
         }
     }
     for (id, record) in repeats.cache_records {
         if let Some(cache) = caches.find_shared(&id) {
-            commit.add(writer.append_for(&cache, vec![record]));
+            commit.add(log.append_for(&cache, vec![record]));
         }
     }
     for removal in repeats.removals {
-        commit.add(writer.append(vec![removal]));
+        commit.add(log.append(vec![removal]));
     }
     Ok(commit)
 }

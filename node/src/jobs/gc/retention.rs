@@ -29,8 +29,9 @@ use crate::api::{EXPIRED_LISTED_MAX, ExpiredPaths, ExpiringPaths, SuspendedExpir
 use crate::caches::{Cache, SharedCache};
 use crate::cluster::context::ClusterContext;
 use crate::cluster::deletion::{DeletionBlocked, may_delete};
+use crate::cluster::member::Member;
 use crate::cluster::paths::retention::uses::{ExpireError, HOUR, touch_interval};
-use crate::jobs::context::{JobClusterParts, JobContext};
+use crate::jobs::context::JobContext;
 use crate::local_node::{LocalNode, retention_period};
 use crate::sys::clock::unix_now;
 
@@ -49,8 +50,8 @@ pub(crate) fn expire(
             continue;
         };
         let outcome = match (SharedCache::from_cache(cache), jobs.cluster.get()) {
-            (Some(shared), Some(cluster)) => {
-                expire_shared(&cluster, &shared, period, options, ahead)?
+            (Some(shared), Some(member)) => {
+                expire_shared(&member, &shared, period, options, ahead)?
             }
             (Some(_), None) => CacheExpiryOutcome::blocked(NO_CLUSTER),
             (None, _) => {
@@ -147,15 +148,15 @@ fn full_names(
     cache: &Cache,
     paths: &[StorePathHash],
 ) -> Result<Vec<StorePath>, StoreError> {
-    let cluster = jobs.cluster.get();
+    let member = jobs.cluster.get();
     let name = |hash: &StorePathHash| {
         if let Some(row) = jobs.local.store.path(&cache.name, hash)? {
             return Ok(Some(row.info.path));
         }
-        let (Some(id), Some(cluster)) = (cache.settings.shared_as, &cluster) else {
+        let (Some(id), Some(member)) = (cache.settings.shared_as, &member) else {
             return Ok(None);
         };
-        let record = cluster.context.view.path(id, hash);
+        let record = member.context.view.path(id, hash);
         Ok(record.map(|record| record.info.path))
     };
     let listed = paths.iter().take(EXPIRED_LISTED_MAX).map(name);
@@ -199,17 +200,14 @@ pub(crate) struct UseAnnounceSchedule(BTreeMap<CacheName, (Duration, Instant)>);
 
 impl UseAnnounceSchedule {
     /// Publishes the periods and uses that are due, and returns how long to sleep. Blocks.
-    pub(crate) fn announce_uses(
-        &mut self,
-        cluster: &JobClusterParts,
-    ) -> Result<Duration, ExpireError> {
-        let local = &cluster.context.local;
-        cluster.parts.applier.announce_periods()?;
+    pub(crate) fn announce_uses(&mut self, member: &Member) -> Result<Duration, ExpireError> {
+        let local = &member.context.local;
+        member.applier.announce_periods()?;
         let announced_at = |cache: &Cache, period: Duration| {
             let (announced_period, at) = *self.0.get(&cache.name)?;
             (announced_period == period && at.elapsed() < announce_every(period)).then_some(at)
         };
-        let retention = &cluster.parts.retention;
+        let retention = &member.retention;
         retention.announce_touches(|cache, period| announced_at(cache, period).is_none())?;
         let mut pause = HOUR;
         let mut next = BTreeMap::new();
@@ -227,12 +225,15 @@ impl UseAnnounceSchedule {
 
 /// Expires the unused paths of one shared cache, unless it is another node's turn or expiry is blocked.
 fn expire_shared(
-    JobClusterParts { parts, context, .. }: &JobClusterParts,
+    member: &Member,
     cache: &SharedCache,
     period: Duration,
     options: ExpireOptions,
     ahead: Option<Duration>,
 ) -> Result<CacheExpiryOutcome, ExpireError> {
+    let Member {
+        context, retention, ..
+    } = member;
     // Nothing expires until the cache is known from the logs and, after a rejoin (`left`), compared with the store.
     if cache.settings.left.is_some() || context.view.cache(cache.id).is_none() {
         return Ok(CacheExpiryOutcome::blocked(
@@ -244,9 +245,9 @@ fn expire_shared(
         return Ok(CacheExpiryOutcome::default());
     }
     let (unused, blocked) = match expiry_cutoff(context, cache, period, now, ahead) {
-        Ok(before) => (parts.retention.expire(cache, before, options.dry_run), None),
+        Ok(before) => (retention.expire(cache, before, options.dry_run), None),
         // A dry run with the cutoff 0 expires nothing, but still tells when the paths are due.
-        Err(why) => (parts.retention.expire(cache, 0, true), Some(why)),
+        Err(why) => (retention.expire(cache, 0, true), Some(why)),
     };
     match unused {
         Ok(unused) => Ok(CacheExpiryOutcome { unused, blocked }),

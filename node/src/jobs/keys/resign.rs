@@ -18,8 +18,9 @@ use crate::caches::publish::SIGN_PAGE;
 use crate::caches::signatures::{is_signed, sign, without_signatures};
 use crate::caches::{Cache, SharedCache};
 use crate::cluster::log_writer::HasLogWriter;
+use crate::cluster::member::Member;
 use crate::cluster::replica::change_error::LogChangeError;
-use crate::jobs::context::{JobClusterParts, JobContext};
+use crate::jobs::context::JobContext;
 use crate::jobs::keys::notes::write_notes;
 use crate::sys::clock::{until_next_idle_poll, until_next_second};
 use crate::sys::worker::Worker;
@@ -65,12 +66,12 @@ impl Worker for PathResigner {
 
     async fn step(&mut self) -> Result<Duration, LogChangeError> {
         let mut scans = std::mem::take(&mut self.scans);
-        let Some(cluster) = self.jobs.cluster.get() else {
+        let Some(member) = self.jobs.cluster.get() else {
             return Ok(until_next_idle_poll());
         };
         let mut pause = until_next_second();
         // This node's log identifies the paths pushed here, and is known to be complete only once it is writable.
-        if !cluster.context.view.is_writable() {
+        if !member.context.view.is_writable() {
             return Ok(pause);
         }
         for cache in self.jobs.local.caches.shared() {
@@ -78,16 +79,14 @@ impl Worker for PathResigner {
             let name = cache.name.clone();
             let known = scans.remove(&name).filter(|scan| scan.key == key);
             let mut scan = known.unwrap_or(ResignScan::new(key));
-            let task_cluster = Arc::clone(&cluster);
-            let writer = &cluster.parts.writer;
-            let next = writer.blocking(move |_| -> Result<_, LogChangeError> {
+            let next = member.blocking(move |member| -> Result<_, LogChangeError> {
                 if scan.stage == ResignStage::StoredPaths {
-                    sign_page(&task_cluster, &cache, &mut scan)?;
+                    sign_page(member, &cache, &mut scan)?;
                 } else {
-                    write_notes_page(&task_cluster, &cache, &mut scan)?;
+                    write_notes_page(member, &cache, &mut scan)?;
                 }
                 if scan.stage == ResignStage::Done && !scan.again {
-                    let caches = &task_cluster.context.local.caches;
+                    let caches = &member.context.local.caches;
                     caches.finish_resigning(&cache.name, &scan.key)?;
                     let key = scan.key.name();
                     tracing::info!(cache = %cache.name, key, "finished re-signing paths");
@@ -124,17 +123,17 @@ fn due_key(cache: &Cache) -> Option<PublicKey> {
 /// of this node. That signature is then dropped, as the cluster no longer trusts it. Paths that others pushed with a
 /// retired key are skipped, because they may be why it was retired. Retrying after an error is safe.
 pub(crate) fn sign_page(
-    cluster: &JobClusterParts,
+    member: &Member,
     cache: &SharedCache,
     scan: &mut ResignScan,
 ) -> Result<(), LogChangeError> {
-    let local = &cluster.context.local;
+    let local = &member.context.local;
     let rows = local.store.paths(&cache.name, scan.after, SIGN_PAGE)?;
     scan.after = rows.last().map(|row| *row.info.path.hash());
     if scan.after.is_none() {
         scan.stage = ResignStage::ClusterPaths;
         // This waits for the queued records, so that the next stage sees all pushes from before the key arrived.
-        return Ok(cluster.parts.writer.barrier().wait()?);
+        return Ok(member.context.log.barrier().wait()?);
     }
     let current = TrustedKeys::new([scan.key.clone()]);
     let former = former_keys(cache);
@@ -150,7 +149,7 @@ pub(crate) fn sign_page(
         } else if is_by(&former, cache, &row.info) {
             // Others had that key too, so the path counts as pushed here only if it matches this node's own record.
             let store_dir = &cache.settings.store_dir;
-            match cluster.context.view.own_record(cache.id, &hash) {
+            match member.context.view.own_record(cache.id, &hash) {
                 Some(record)
                     if record.info.fingerprint(store_dir) == row.info.fingerprint(store_dir) =>
                 {
@@ -159,7 +158,7 @@ pub(crate) fn sign_page(
                 }
                 Some(_) => {}
                 None => {
-                    let announcer = &cluster.parts.announcer;
+                    let announcer = &member.announcer;
                     scan.again |= announcer.has_own_outbox_entry(cache.id, &hash);
                 }
             }
@@ -181,23 +180,23 @@ pub(crate) fn sign_page(
 
 /// Writes the notes for the next page of the cluster's paths, by the rules of [`sign_page`].
 fn write_notes_page(
-    cluster: &JobClusterParts,
+    member: &Member,
     cache: &SharedCache,
     scan: &mut ResignScan,
 ) -> Result<(), LogChangeError> {
-    let view = &cluster.context.view;
+    let view = &member.context.view;
     let hashes = view.with_directory(|directory| directory.paths(cache.id, scan.after, SIGN_PAGE));
     scan.after = hashes.last().copied();
-    if scan.after.is_none() || !cluster.parts.writer.may_write(cache.id) {
+    if scan.after.is_none() || !member.context.log.may_write(cache.id) {
         scan.stage = ResignStage::Done;
         return Ok(());
     }
-    let is_owner = cluster.parts.configs.is_owner(&cache.id)?;
+    let is_owner = member.configs.is_owner(&cache.id)?;
     let current = TrustedKeys::new([scan.key.clone()]);
     let former = former_keys(cache);
     let mut due = Vec::new();
     for hash in hashes {
-        if !is_owner && !cluster.parts.announcer.is_announced_here(cache.id, &hash) {
+        if !is_owner && !member.announcer.is_announced_here(cache.id, &hash) {
             continue;
         }
         let mut versions: Vec<PathInfo> = view
@@ -218,7 +217,7 @@ fn write_notes_page(
             due.extend(versions);
         }
     }
-    write_notes(&cluster.parts.writer, view, cache, due).wait()?;
+    write_notes(&member.context.log, view, cache, due).wait()?;
     Ok(())
 }
 

@@ -14,8 +14,9 @@ use crate::caches::publish::SIGN_PAGE;
 use crate::caches::{Cache, CacheError, SharedCache};
 use crate::cluster::directory::events::ClusterEvent;
 use crate::cluster::log_writer::{HasLogWriter, LogWriter};
+use crate::cluster::member::Member;
 use crate::cluster::replica::change_error::LogChangeError;
-use crate::jobs::context::{JobClusterParts, JobContext};
+use crate::jobs::context::JobContext;
 use crate::jobs::keys::notes::write_notes;
 use crate::jobs::keys::resign::is_by;
 use crate::local_node::LocalNode;
@@ -74,13 +75,13 @@ pub(crate) async fn retire_keys(
         blocking(move || retire_local_keys(&local, &cache, &keys)).await?;
         return Ok(());
     };
-    let cluster = jobs.cluster.get().ok_or(LogChangeError::NoKey)?;
+    let member = jobs.cluster.get().ok_or(LogChangeError::NoKey)?;
     let mut remaining = cache.own_keys.keys().to_vec();
     remaining.retain(|key| !keys.contains(key));
     let retirer = Arc::new(SharedCacheKeyRetirer {
         remaining_keys: remaining.into_iter().collect(),
         cache: shared,
-        cluster,
+        member,
         keys,
     });
     retirer
@@ -99,7 +100,7 @@ pub(crate) async fn retire_keys(
 
 /// One retirement of `keys` from a shared cache. Its paths must first be signed with one of the `remaining_keys`.
 struct SharedCacheKeyRetirer {
-    cluster: Arc<JobClusterParts>,
+    member: Arc<Member>,
     cache: SharedCache,
     keys: Vec<PublicKey>,
     remaining_keys: TrustedKeys,
@@ -107,8 +108,10 @@ struct SharedCacheKeyRetirer {
 
 impl SharedCacheKeyRetirer {
     fn check_rights(&self) -> Result<(), LogChangeError> {
-        let parts = &self.cluster.parts;
-        if !parts.configs.is_owner(&self.cache.id)? || !parts.writer.may_write(self.cache.id) {
+        let Member {
+            context, configs, ..
+        } = &*self.member;
+        if !configs.is_owner(&self.cache.id)? || !context.log.may_write(self.cache.id) {
             return Err(LogChangeError::NotOwner);
         }
         if self.cache.secret.as_ref().map(SecretKey::public) != self.cache.public_key() {
@@ -120,11 +123,11 @@ impl SharedCacheKeyRetirer {
     /// Makes sure that no path is missed. It waits briefly until this node has contacted its peers after startup and
     /// has caught up with one of them, if any is connected. Then it waits until its own queued records are in the log.
     async fn catch_up(self: &Arc<Self>) -> Result<(), LogChangeError> {
-        let context = &self.cluster.context;
+        let context = &self.member.context;
         let mut changes = context.events.subscribe(ClusterEvent::DirectoryApplied);
         let deadline = Instant::now() + CATCH_UP_MAX;
         while Instant::now() < deadline
-            && (!self.cluster.paths.finder.has_synced()
+            && (!self.member.finder.has_synced()
                 || (!context.connected().is_empty() && !context.view.is_in_sync_with_a_peer()))
         {
             let _ = timeout(CATCH_UP_MAX / 100, changes.next()).await;
@@ -139,7 +142,7 @@ impl SharedCacheKeyRetirer {
         &self,
         after: Option<StorePathHash>,
     ) -> Result<Option<StorePathHash>, LogChangeError> {
-        let view = &self.cluster.context.view;
+        let view = &self.member.context.view;
         let page =
             view.with_directory(|directory| directory.paths(self.cache.id, after, SIGN_PAGE));
         let mut due = Vec::new();
@@ -168,9 +171,9 @@ impl SharedCacheKeyRetirer {
             .append_for(&self.cache, vec![Record::Notes(notes)])
             .wait()?;
         // The signatures are dropped first, so that no path has them when clients see that the keys are gone.
-        let publisher = &self.cluster.context.local.publisher;
+        let publisher = &self.member.context.local.publisher;
         publisher.drop_signatures(&self.cache, &self.keys)?;
-        let applier = &self.cluster.parts.applier;
+        let applier = &self.member.applier;
         applier.change_cache(self.cache.id, None, |config| {
             for key in &self.keys {
                 config.drop_key(key);
@@ -183,7 +186,7 @@ impl SharedCacheKeyRetirer {
 
 impl HasLogWriter for SharedCacheKeyRetirer {
     fn writer(&self) -> &LogWriter {
-        &self.cluster.parts.writer
+        &self.member.context.log
     }
 }
 

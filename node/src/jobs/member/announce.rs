@@ -6,41 +6,35 @@ use std::time::Duration;
 use futures::FutureExt;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::cluster::caches::configs::CacheConfigWriter;
 use crate::cluster::log_writer::HasLogWriter;
-use crate::cluster::paths::announce::PathAnnouncer;
-use crate::cluster::paths::retention::PathRetention;
+use crate::cluster::member::Member;
 use crate::cluster::paths::retention::uses::ExpireError;
 use crate::cluster::replica::change_error::LogChangeError;
-use crate::cluster::start::LogWritingComponents;
 use crate::sys::worker::{UNTIL_WOKEN, Worker};
 
 /// The worker that announces the paths in the outbox. When a cache is newly shared with the cluster, it also announces
 /// its existing paths, a page at a time.
 pub(super) struct OutboxAnnouncer {
-    announcer: Arc<PathAnnouncer>,
-    configs: Arc<CacheConfigWriter>,
+    member: Arc<Member>,
     /// When the outbox is next announced. It is `None` until `retry_due` first signals that the log accepts records.
     retry_at: Option<Instant>,
 }
 
 impl OutboxAnnouncer {
-    pub(super) fn new(parts: &LogWritingComponents) -> Self {
+    pub(super) fn new(member: &Arc<Member>) -> Self {
         Self {
-            announcer: Arc::clone(&parts.announcer),
-            configs: Arc::clone(&parts.configs),
+            member: Arc::clone(member),
             retry_at: None,
         }
     }
 
     async fn announce_outbox(&self) -> Result<(), LogChangeError> {
-        let announcer = &self.announcer;
-        let pending = announcer.blocking(PathAnnouncer::backlog).await;
+        let member = &self.member;
+        let pending = member.blocking(|member| member.announcer.backlog()).await;
         // Records that are still on their way to the log must not be sent twice.
-        let _ = timeout(LOG_WAIT_MAX, announcer.writer.written()).await;
-        announcer
-            .blocking(move |announcer| announcer.announce_pending(&pending))
-            .await
+        let _ = timeout(LOG_WAIT_MAX, member.context.log.written()).await;
+        let announced = member.blocking(move |member| member.announcer.announce_pending(&pending));
+        announced.await
     }
 }
 
@@ -55,7 +49,8 @@ impl Worker for OutboxAnnouncer {
         let Some(mut retry_at) = self.retry_at else {
             return Ok(UNTIL_WOKEN);
         };
-        let is_requested = self.announcer.retry_due.notified().now_or_never().is_some();
+        let retry_due = &self.member.announcer.retry_due;
+        let is_requested = retry_due.notified().now_or_never().is_some();
         let mut announced = Ok(());
         if is_requested || Instant::now() >= retry_at {
             announced = self.announce_outbox().await;
@@ -66,8 +61,8 @@ impl Worker for OutboxAnnouncer {
             self.retry_at = Some(retry_at);
         }
         let pages_started_at = Instant::now();
-        let configs = &self.configs;
-        let has_more_pages = configs.blocking(CacheConfigWriter::announce_next_pages);
+        let member = &self.member;
+        let has_more_pages = member.blocking(|member| member.configs.announce_next_pages());
         if has_more_pages.await? {
             // The pause is about as long as the work, which leaves half of the time to clients.
             sleep(pages_started_at.elapsed().clamp(PAUSE_MIN, PAUSE_MAX)).await;
@@ -77,16 +72,17 @@ impl Worker for OutboxAnnouncer {
     }
 
     async fn woken(&mut self) {
+        let announcer = &self.member.announcer;
         tokio::select! {
-            () = self.announcer.pages_due.notified(), if self.retry_at.is_some() => {}
-            () = self.announcer.retry_due.notified() => self.retry_at = Some(Instant::now()),
+            () = announcer.pages_due.notified(), if self.retry_at.is_some() => {}
+            () = announcer.retry_due.notified() => self.retry_at = Some(Instant::now()),
         }
     }
 }
 
 /// The worker that announces reads of paths that this node does not store, so that the paths do not expire. Such reads
 /// are recorded only in memory, so they cannot wait for the periodic announcement.
-pub(super) struct UnstoredPathUseAnnouncer(pub(super) Arc<PathRetention>);
+pub(super) struct UnstoredPathUseAnnouncer(pub(super) Arc<Member>);
 
 impl Worker for UnstoredPathUseAnnouncer {
     type Error = ExpireError;
@@ -97,14 +93,13 @@ impl Worker for UnstoredPathUseAnnouncer {
 
     async fn step(&mut self) -> Result<Duration, ExpireError> {
         sleep(READS_DEBOUNCE).await;
-        self.0
-            .blocking(PathRetention::announce_unstored_uses)
-            .await?;
+        let announce = |member: &Member| member.retention.announce_unstored_uses();
+        self.0.blocking(announce).await?;
         Ok(UNTIL_WOKEN)
     }
 
     async fn woken(&mut self) {
-        self.0.unstored_read.notified().await;
+        self.0.retention.unstored_read.notified().await;
     }
 }
 

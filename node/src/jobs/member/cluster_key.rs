@@ -14,25 +14,23 @@ use crate::cluster::context::ClusterContext;
 use crate::cluster::directory::events::{ClusterEvent, EventSubscription};
 use crate::cluster::files::ClusterFileError;
 use crate::cluster::log_writer::HasLogWriter;
+use crate::cluster::member::Member;
 use crate::cluster::network::request::{CheckIsAdmin, FetchClusterKey};
 use crate::cluster::replica::change_error::log_failure;
-use crate::cluster::replica::member_records::MemberRecords;
 use crate::sys::worker::{UNTIL_WOKEN, Worker};
 
 /// The worker that fetches the key after a promotion, and deletes it after a demotion once another administrator has
 /// confirmed that it has the key. It also withdraws the tickets of revoked nodes, so none can rejoin.
 pub(super) struct ClusterKeyWorker {
-    records: Arc<MemberRecords>,
-    context: ClusterContext,
+    member: Arc<Member>,
     changes: EventSubscription,
 }
 
 impl ClusterKeyWorker {
-    pub(super) fn new(records: &Arc<MemberRecords>, context: &ClusterContext) -> Self {
+    pub(super) fn new(member: &Arc<Member>) -> Self {
         Self {
-            records: Arc::clone(records),
-            context: context.clone(),
-            changes: context.events.subscribe(ClusterEvent::PeersChanged),
+            member: Arc::clone(member),
+            changes: member.context.events.subscribe(ClusterEvent::PeersChanged),
         }
     }
 }
@@ -45,20 +43,19 @@ impl Worker for ClusterKeyWorker {
     }
 
     async fn step(&mut self) -> Result<Duration, ClusterFileError> {
-        let records = &self.records;
-        let context = &self.context;
-        let withdrawn = records
-            .blocking(|records| records.members.withdraw_tickets_of_revoked())
+        let member = &self.member;
+        let withdrawn = member
+            .blocking(|member| member.context.members.withdraw_tickets_of_revoked())
             .await;
-        let Some(step) = records.blocking(due_key_action).await else {
+        let Some(step) = member.blocking(due_key_action).await else {
             return withdrawn.map(|_| UNTIL_WOKEN);
         };
         match step {
-            ClusterKeyAction::Fetch => fetch_cluster_key(records, context).await?,
-            ClusterKeyAction::Claim => records.blocking(claim_admin_rights).await?,
-            ClusterKeyAction::Release if has_other_admin_with_key(context).await => {
-                records
-                    .blocking(|records| records.members.release_cluster_key())
+            ClusterKeyAction::Fetch => fetch_cluster_key(member).await?,
+            ClusterKeyAction::Claim => member.blocking(claim_admin_rights).await?,
+            ClusterKeyAction::Release if has_other_admin_with_key(&member.context).await => {
+                member
+                    .blocking(|member| member.context.members.release_cluster_key())
                     .await?;
             }
             ClusterKeyAction::Release => {}
@@ -72,10 +69,10 @@ impl Worker for ClusterKeyWorker {
     }
 }
 
-fn due_key_action(records: &MemberRecords) -> Option<ClusterKeyAction> {
-    let members = &records.members;
-    let me = records.view.me;
-    let has_other_admin = records.view.admins().iter().any(|node| *node != me);
+fn due_key_action(member: &Member) -> Option<ClusterKeyAction> {
+    let members = &member.context.members;
+    let me = member.context.view.me;
+    let has_other_admin = member.context.view.admins().iter().any(|node| *node != me);
     let step = ClusterKeyAction::of(
         members.cluster_key().is_some(),
         members.view().rights_of(&me),
@@ -89,37 +86,37 @@ fn due_key_action(records: &MemberRecords) -> Option<ClusterKeyAction> {
 
 /// Makes this node an administrator with the key that it has, after founding the cluster or when no administrator is
 /// left. It grants itself all caches and the role `Keeper`.
-fn claim_admin_rights(records: &MemberRecords) -> Result<(), ClusterFileError> {
-    let members = &records.members;
+fn claim_admin_rights(member: &Member) -> Result<(), ClusterFileError> {
+    let members = &member.context.members;
+    let log = &member.context.log;
     if let Some(key) = members.cluster_key() {
         let all = (Role::Keeper, Scopes::all());
-        let rights = members.sign_rights(&key, records.view.me, all, MemberRights::as_admin);
-        records.writer.append(vec![Record::Rights(rights)]).detach();
+        let rights = members.sign_rights(&key, member.context.view.me, all, MemberRights::as_admin);
+        log.append(vec![Record::Rights(rights)]).detach();
         members.renew_own_if_due()?;
     }
     Ok(())
 }
 
 /// Requests the key from peers until one sends it, and then renews this node's certificate with its new rights.
-async fn fetch_cluster_key(
-    records: &Arc<MemberRecords>,
-    context: &ClusterContext,
-) -> Result<(), ClusterFileError> {
+async fn fetch_cluster_key(member: &Arc<Member>) -> Result<(), ClusterFileError> {
+    let context = &member.context;
     // All peers with a record of rights are queried, because a former administrator may be the only one with the key.
-    let membership = records.members.view();
+    let membership = context.members.view();
     let mut peers = context.connected();
     peers.retain(|node| membership.rights_of(node).is_some());
     for node in peers {
         if let Ok(Some(text)) = context.call(node, FetchClusterKey).await
             && let Ok(key) = text.0.parse::<ClusterKey>()
         {
-            let installed = records.blocking(|records| records.members.install_cluster_key(key));
+            let installed =
+                member.blocking(|member| member.context.members.install_cluster_key(key));
             if log_failure(installed.await).is_none() {
                 continue;
             }
             tracing::info!(from = %node, "this node is an administrator now");
-            records
-                .blocking(|records| records.members.force_own_renewal())
+            member
+                .blocking(|member| member.context.members.force_own_renewal())
                 .await?;
             break;
         }

@@ -4,7 +4,6 @@
 //! machine can tell which members to revoke.
 
 use std::convert::Infallible;
-use std::sync::Arc;
 use std::time::Duration;
 
 use attic_p2p::record::{MemberContact, Record};
@@ -12,22 +11,20 @@ use tokio::time::sleep;
 
 use crate::cluster::context::ClusterContext;
 use crate::cluster::directory::events::{ClusterEvent, EventSubscription};
-use crate::cluster::log_writer::{HasLogWriter, LogWriter};
+use crate::cluster::log_writer::HasLogWriter;
 use crate::cluster::network::addresses::own_contact;
 use crate::cluster::network::member_list::peer_limits;
 use crate::sys::worker::Worker;
 
 /// The worker that appends a new contact record whenever this node's contact has changed.
 pub(super) struct ContactAnnouncer {
-    writer: Arc<LogWriter>,
     context: ClusterContext,
     changes: EventSubscription,
 }
 
 impl ContactAnnouncer {
-    pub(super) fn new(writer: &Arc<LogWriter>, context: &ClusterContext) -> Self {
+    pub(super) fn new(context: &ClusterContext) -> Self {
         Self {
-            writer: Arc::clone(writer),
             context: context.clone(),
             changes: context.events.subscribe(ClusterEvent::PeersChanged),
         }
@@ -43,16 +40,16 @@ impl Worker for ContactAnnouncer {
 
     async fn step(&mut self) -> Result<Duration, Infallible> {
         let context = self.context.clone();
-        let has_written = self.writer.blocking(move |writer| {
+        let has_written = self.context.log.blocking(move |log| {
             let Some(record) = due_contact(&context) else {
                 return false;
             };
-            writer.append(vec![record]).detach();
+            log.append(vec![record]).detach();
             true
         });
         // The next step compares with the contact in the log, so this record must be there first.
         if has_written.await {
-            self.writer.written().await;
+            self.context.log.written().await;
         }
         sleep(DEBOUNCE).await;
         Ok(POLL_INTERVAL)
@@ -70,7 +67,7 @@ fn due_contact(context: &ClusterContext) -> Option<Record> {
     let last = view.directory().contact(view.me).cloned();
     let needs_addresses = last.as_ref().is_some_and(|last| !last.addresses.is_empty())
         || view.members().len() > peer_limits().full_mesh / 2;
-    let is_useful = needs_addresses || !view.is_temporary(view.me);
+    let is_useful = needs_addresses || !context.is_ci_job;
     let may_write =
         view.is_writable() && !view.is_excluded(view.me) && view.left_at(view.me).is_none();
     // A revoked or departed node must not write. One without peers may be between two networks, with stale addresses.

@@ -12,25 +12,23 @@ use attic_p2p::ids::NodeId;
 use crate::cluster::context::ClusterContext;
 use crate::cluster::directory::events::{ClusterEvent, EventSubscription};
 use crate::cluster::log_writer::HasLogWriter;
-use crate::cluster::replica::member_records::MemberRecords;
+use crate::cluster::member::Member;
 use crate::sys::clock::until_next_second;
 use crate::sys::task::blocking;
 use crate::sys::worker::{UNTIL_WOKEN, Worker};
 
 /// When a pause begins or ends, this worker calls `introduce`, which appends a `Presence` record to the log.
 pub(super) struct PauseAnnouncer {
-    records: Arc<MemberRecords>,
-    context: ClusterContext,
+    member: Arc<Member>,
     changes: EventSubscription,
     was_paused: bool,
 }
 
 impl PauseAnnouncer {
-    pub(super) fn new(records: &Arc<MemberRecords>, context: &ClusterContext) -> Self {
+    pub(super) fn new(member: &Arc<Member>) -> Self {
         Self {
-            records: Arc::clone(records),
-            context: context.clone(),
-            changes: context.events.subscribe(ClusterEvent::OfferChanged),
+            member: Arc::clone(member),
+            changes: member.context.events.subscribe(ClusterEvent::OfferChanged),
             was_paused: false,
         }
     }
@@ -44,11 +42,12 @@ impl Worker for PauseAnnouncer {
     }
 
     async fn step(&mut self) -> Result<Duration, Infallible> {
-        let is_paused = self.context.local.nix_store.switch.is_paused();
+        let is_paused = self.member.context.local.nix_store.switch.is_paused();
         if is_paused != self.was_paused {
             // The new presence record is compared with the last one in the log, so queued records are awaited.
-            self.records.writer.written().await;
-            self.records.blocking(MemberRecords::introduce).await;
+            self.member.context.log.written().await;
+            let introduce = |member: &Member| member.records.introduce();
+            self.member.blocking(introduce).await;
             self.was_paused = is_paused;
         }
         // The worker polls, because neither the command `nix-store.pause-when` nor a timed pause's end sends an event.

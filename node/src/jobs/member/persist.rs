@@ -6,45 +6,37 @@ use std::time::Duration;
 use attic_p2p::Multiaddr;
 use tokio::time::sleep;
 
-use crate::cluster::context::ClusterContext;
 use crate::cluster::directory::events::{ClusterEvent, EventSubscription};
 use crate::cluster::files::{ClusterFileError, NAMES, PEERS};
 use crate::cluster::log_writer::HasLogWriter;
-use crate::cluster::network::addresses::AddressBook;
-use crate::cluster::network::names::NodeNames;
+use crate::cluster::member::Member;
 use crate::cluster::replica::change_error::LogChangeError;
-use crate::cluster::replica::member_records::MemberRecords;
-use crate::cluster::start::LogWritingComponents;
 use crate::sys::clock::unix_now;
 use crate::sys::file::FileError;
 use crate::sys::worker::Worker;
 
 /// The worker that saves peers' addresses to a file, and keeps this node's membership current with [`update_records`].
 pub(super) struct MembershipUpkeepWorker {
-    /// Writes this node's membership records to its log, and gives access to the cluster's files.
-    records: Arc<MemberRecords>,
-    addresses: Arc<AddressBook>,
+    member: Arc<Member>,
     saved: Vec<Multiaddr>,
     has_begun: bool,
 }
 
 impl MembershipUpkeepWorker {
-    pub(super) fn new(parts: &LogWritingComponents, addresses: &Arc<AddressBook>) -> Self {
+    pub(super) fn new(member: &Arc<Member>) -> Self {
         Self {
-            records: Arc::clone(&parts.member_records),
-            addresses: Arc::clone(addresses),
+            member: Arc::clone(member),
             saved: Vec::new(),
             has_begun: false,
         }
     }
 
     async fn save_addresses(&mut self) -> Result<(), ClusterFileError> {
-        let addresses = self.addresses.remembered();
+        let addresses = self.member.addresses.remembered();
         if addresses != self.saved {
             let text: String = addresses.iter().map(|peer| format!("{peer}\n")).collect();
-            let save =
-                move |records: &MemberRecords| records.members.files.write_text(PEERS, &text);
-            self.records.blocking(save).await?;
+            let save = move |member: &Member| member.context.members.files.write_text(PEERS, &text);
+            self.member.blocking(save).await?;
             self.saved = addresses;
         }
         Ok(())
@@ -64,7 +56,7 @@ impl Worker for MembershipUpkeepWorker {
             return Ok(SAVE_EVERY);
         }
         let saved = self.save_addresses().await;
-        let updated = self.records.blocking(update_records).await;
+        let updated = self.member.blocking(update_records).await;
         saved?;
         updated?;
         Ok(SAVE_EVERY)
@@ -74,8 +66,8 @@ impl Worker for MembershipUpkeepWorker {
     /// addresses, or one that has just been revoked, may reach no peer from which to learn them again.
     async fn woken(&mut self) {
         tokio::select! {
-            () = self.records.members.unlogged_added.notified() => {}
-            () = self.addresses.added.notified() => {}
+            () = self.member.context.members.unlogged_added.notified() => {}
+            () = self.member.addresses.added.notified() => {}
         }
     }
 }
@@ -83,24 +75,22 @@ impl Worker for MembershipUpkeepWorker {
 /// Renews this node's certificate when due, and publishes it and a periodic sign of life in its log (`introduce`). It
 /// then appends the unlogged records: revocations learnt and rights granted in handshakes, so far only in memory. On a
 /// node that has the cluster key, it also refreshes that key's backup file.
-fn update_records(records: &MemberRecords) -> Result<(), LogChangeError> {
+fn update_records(member: &Member) -> Result<(), LogChangeError> {
     // The cluster forgets removals of paths after a while. A node that was offline for longer must not announce its old
     // paths again, which could bring removed ones back. The absence is saved so that this still holds after a restart.
-    if records.view.may_have_missed_removals() {
-        records.members.files.record_absence(unix_now())?;
+    if member.context.view.may_have_missed_removals() {
+        member.context.members.files.record_absence(unix_now())?;
     }
-    records.members.renew_own_if_due()?;
-    records.introduce();
-    let unlogged = records.members.take_unlogged();
-    records.writer.append(unlogged).detach();
-    Ok(records.members.update_backup()?)
+    member.context.members.renew_own_if_due()?;
+    member.records.introduce();
+    let unlogged = member.context.members.take_unlogged();
+    member.context.log.append(unlogged).detach();
+    Ok(member.context.members.update_backup()?)
 }
 
 /// The worker that saves peers' names soon after they connect, as they may be offline when this node restarts.
 pub(super) struct PeerNameSaver {
-    records: Arc<MemberRecords>,
-    context: ClusterContext,
-    names: Arc<NodeNames>,
+    member: Arc<Member>,
     new_peers: EventSubscription,
     /// The number of remaining quick polls. A peer's name arrives a little after it connects, so this worker polls.
     tries_left: u32,
@@ -109,16 +99,10 @@ pub(super) struct PeerNameSaver {
 }
 
 impl PeerNameSaver {
-    pub(super) fn new(
-        records: &Arc<MemberRecords>,
-        context: &ClusterContext,
-        names: &Arc<NodeNames>,
-    ) -> Self {
+    pub(super) fn new(member: &Arc<Member>) -> Self {
         Self {
-            records: Arc::clone(records),
-            context: context.clone(),
-            names: Arc::clone(names),
-            new_peers: context.events.subscribe(ClusterEvent::PeerConnected),
+            member: Arc::clone(member),
+            new_peers: member.context.events.subscribe(ClusterEvent::PeerConnected),
             tries_left: 0,
             unsaved: None,
         }
@@ -135,21 +119,20 @@ impl Worker for PeerNameSaver {
     async fn step(&mut self) -> Result<Duration, FileError> {
         if self.tries_left == NAME_TRIES {
             // A peer has just connected, so the names of long-gone members are dropped, which bounds the file.
-            let members = self.records.blocking(|records| records.view.members());
+            let members = self.member.blocking(|member| member.context.view.members());
             let nodes = members.await.iter().map(|member| member.node).collect();
-            self.names.trim(&nodes);
+            self.member.names.trim(&nodes);
         }
         self.tries_left = self.tries_left.saturating_sub(1);
         sleep(NAME_PAUSE).await;
-        let peers = self.context.network.peers();
-        self.names.record_peers(&peers);
+        let peers = self.member.context.network.peers();
+        self.member.names.record_peers(&peers);
         let connected: Vec<_> = peers.iter().map(|peer| peer.node).collect();
-        let unwritten = self.names.take_unwritten(&connected);
+        let unwritten = self.member.names.take_unwritten(&connected);
         self.unsaved = unwritten.or(self.unsaved.take());
         if let Some(text) = self.unsaved.clone() {
-            let save =
-                move |records: &MemberRecords| records.members.files.write_text(NAMES, &text);
-            self.records.blocking(save).await?;
+            let save = move |member: &Member| member.context.members.files.write_text(NAMES, &text);
+            self.member.blocking(save).await?;
             self.unsaved = None;
         }
         Ok(if self.tries_left > 0 {

@@ -14,27 +14,25 @@ use bytes::Bytes;
 use crate::cluster::context::ClusterContext;
 use crate::cluster::directory::events::{ClusterEvent, EventSubscription};
 use crate::cluster::log_writer::HasLogWriter;
+use crate::cluster::member::Member;
 use crate::cluster::membership::members::{MembershipState, now};
 use crate::cluster::network::request::RenewCertificate;
-use crate::cluster::replica::member_records::MemberRecords;
 use crate::sys::task::blocking;
 use crate::sys::worker::Worker;
 
 /// The worker that requests a renewal when one is due, and publishes each new certificate (`introduce`) to the members.
 pub(super) struct CertificateRenewer {
-    records: Arc<MemberRecords>,
-    context: ClusterContext,
+    member: Arc<Member>,
     changes: EventSubscription,
     /// Whether there is a new certificate that is not in this node's log yet.
     is_renewed: bool,
 }
 
 impl CertificateRenewer {
-    pub(super) fn new(records: &Arc<MemberRecords>, context: &ClusterContext) -> Self {
+    pub(super) fn new(member: &Arc<Member>) -> Self {
         Self {
-            records: Arc::clone(records),
-            context: context.clone(),
-            changes: context.events.subscribe(ClusterEvent::PeersChanged),
+            member: Arc::clone(member),
+            changes: member.context.events.subscribe(ClusterEvent::PeersChanged),
             is_renewed: false,
         }
     }
@@ -49,13 +47,14 @@ impl Worker for CertificateRenewer {
 
     async fn step(&mut self) -> Result<Duration, Infallible> {
         if std::mem::take(&mut self.is_renewed) {
-            self.records.blocking(MemberRecords::introduce).await;
+            let introduce = |member: &Member| member.records.introduce();
+            self.member.blocking(introduce).await;
             // Some nodes may have refused the old certificate.
-            self.context.network.redial_all().await;
+            self.member.context.network.redial_all().await;
         }
-        let members = &self.records.members;
+        let members = &self.member.context.members;
         if let Some(certificate) = members.certificate_to_renew()
-            && !request_renewal(members, &self.context, certificate.encode().into()).await
+            && !request_renewal(members, &self.member.context, certificate.encode().into()).await
         {
             return Ok(RETRY_AFTER);
         }
@@ -64,7 +63,7 @@ impl Worker for CertificateRenewer {
 
     async fn woken(&mut self) {
         tokio::select! {
-            () = self.records.members.renewed.notified() => self.is_renewed = true,
+            () = self.member.context.members.renewed.notified() => self.is_renewed = true,
             // A new peer may be an administrator.
             () = self.changes.next() => {}
         }

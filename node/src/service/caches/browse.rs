@@ -92,7 +92,11 @@ fn search_cache(
     let mut after = start;
     let local_len = found.len();
     while found.len() - local_len <= LISTED_MAX && end.is_none_or(|end| after < Some(end)) {
-        let hashes = cluster.view.directory().paths(shared.id, after, PAGE);
+        let hashes = cluster
+            .context
+            .view
+            .directory()
+            .paths(shared.id, after, PAGE);
         let Some(last) = hashes.last() else { break };
         after = Some(*last);
         // A hidden path was just removed. Only records whose name matches get the costly signature check (`view.path`).
@@ -100,12 +104,12 @@ fn search_cache(
             .iter()
             .filter(|hash| end.is_none_or(|end| **hash <= end))
             .filter(|hash| local_hashes.binary_search(hash).is_err())
-            .filter(|hash| !cluster.finder.is_hidden(shared.id, hash))
+            .filter(|hash| !cluster.member.finder.is_hidden(shared.id, hash))
             .filter(|hash| {
-                let record = cluster.view.unverified_path(shared.id, hash);
+                let record = cluster.context.view.unverified_path(shared.id, hash);
                 record.is_some_and(|record| matches(&record.info))
             })
-            .filter_map(|hash| cluster.view.path(shared.id, hash));
+            .filter_map(|hash| cluster.context.view.path(shared.id, hash));
         found.extend(records.map(|record| record.info).filter(matches).map(sized));
     }
     Ok(found)
@@ -137,7 +141,7 @@ fn offered_paths(services: &Services, cache: &Cache, hashes: &[StorePathHash]) -
     };
     let local = &services.local;
     let mut infos = local.nix_store.all_offered(&local.caches, cache, hashes);
-    infos.retain(|info| !is_removed(&cluster.view, shared.id, info.path.hash()));
+    infos.retain(|info| !is_removed(&cluster.context.view, shared.id, info.path.hash()));
     infos
 }
 
@@ -179,7 +183,7 @@ pub(crate) fn describe_path(
         copies: PathLister::new(services, cache).copies(&root, here),
         has_bucket: services
             .as_shared(cache)
-            .is_some_and(|(_, cluster)| cluster.view.has_bucket()),
+            .is_some_and(|(_, cluster)| cluster.context.view.has_bucket()),
         lifetime: lifetime::path_lifetime(services, caller, cache, &root.path)?,
     };
     let sizes = closure.iter().map(|path| path.nar_size);
@@ -226,7 +230,7 @@ pub(super) fn scan(
 ) -> Result<Vec<PathInfo>, StoreError> {
     let deadline = Instant::now() + SCAN_TIME_MAX;
     if let Some((shared, cluster)) = services.as_shared(cache) {
-        let view = &cluster.view;
+        let view = &cluster.context.view;
         let records = view
             .hashes(shared.id)
             .take_while(|_| Instant::now() < deadline)

@@ -136,7 +136,7 @@ fn all_uses(services: &Services, cache: &Cache) -> Result<PathUseGraph, Failure>
     if let Some((shared, cluster)) = services.as_shared(cache) {
         let insert =
             |path: PathRetentionInfo| uses.insert(path.hash, path.used_at.0, path.references);
-        let inserted = cluster.view.for_each_use(shared.id, insert);
+        let inserted = cluster.context.view.for_each_use(shared.id, insert);
         inserted.map_err(Failure::internal)?;
     }
     Ok(uses)
@@ -198,7 +198,7 @@ impl<'a> ReferrerSearch<'a> {
         let Some((shared, cluster)) = &self.shared else {
             return Vec::new();
         };
-        let view = &cluster.view;
+        let view = &cluster.context.view;
         let frontier = &self.frontier;
         let candidates = view.directory().referrer_candidates(shared.id, frontier);
         let mut referrers = Vec::new();
@@ -237,7 +237,7 @@ impl<'a> ReferrerSearch<'a> {
         let Some((shared, cluster)) = &self.shared else {
             return Ok(here);
         };
-        let announced = cluster.view.path_use(shared.id, hash);
+        let announced = cluster.context.view.path_use(shared.id, hash);
         let announced = announced.map_err(Failure::internal)?;
         Ok(announced.map_or(here, |path| here.max(path.used_at.0)))
     }

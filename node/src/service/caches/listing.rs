@@ -46,7 +46,11 @@ impl<'a> PathLister<'a> {
         if remote_mode.is_some()
             && let Some((shared, cluster)) = &self.shared
         {
-            let announced_hashes = cluster.view.directory().paths(shared.id, after, limit);
+            let announced_hashes = cluster
+                .context
+                .view
+                .directory()
+                .paths(shared.id, after, limit);
             rows.extend(announced_hashes.into_iter().map(|hash| (hash, None)));
         }
         let store = &self.services.local.store;
@@ -102,14 +106,14 @@ impl<'a> PathLister<'a> {
     /// Reads a path's record without checking its signature, which is safe because a listing serves nothing.
     fn record(&self, hash: &StorePathHash) -> Option<PathRecord> {
         let (shared, cluster) = self.shared.as_ref()?;
-        cluster.view.unverified_path(shared.id, hash)
+        cluster.context.view.unverified_path(shared.id, hash)
     }
 
     fn announced_view(&self, hash: &StorePathHash) -> Option<PathView> {
         let (shared, cluster) = self.shared.as_ref()?;
         let record = self.record(hash)?;
         let key = (shared.id, *hash);
-        let pushers = cluster.view.pushers(key, &record.info.nar_hash);
+        let pushers = cluster.context.view.pushers(key, &record.info.nar_hash);
         Some(PathView {
             pushed_by: self.services.first_pusher(&pushers),
             file_size: Some(record.file_size),
@@ -132,15 +136,18 @@ impl<'a> PathLister<'a> {
         let Some((shared, cluster)) = &self.shared else {
             return copies;
         };
-        copies.durable = cluster.view.is_durable(shared.id, *info.path.hash());
+        copies.durable = cluster
+            .context
+            .view
+            .is_durable(shared.id, *info.path.hash());
         let mut holders = self.holders.borrow_mut();
-        for node in cluster.view.holders(&info.nar_hash) {
+        for node in cluster.context.view.holders(&info.nar_hash) {
             let (name, is_off) = holders.entry(node).or_insert_with(|| {
                 // In a large cluster, a disconnected member may be online, and merely not have been dialed.
                 let context = &cluster.context;
                 let may_be_on =
                     context.is_connected(&node) || context.network.status().is_on_demand(&node);
-                (cluster.name_of(node), !may_be_on)
+                (cluster.member.name_of(node), !may_be_on)
             });
             copies.holders.push(name.clone());
             if *is_off {

@@ -38,16 +38,19 @@ pub(crate) async fn gc(services: &Arc<Services>, request: GcRequest) -> Result<G
     let cluster = services.cluster.get();
     if let Some(keeper) = cluster.as_ref().and_then(|cluster| cluster.keeper()) {
         let outcome = if dry_run {
-            keeper.dry_run(force, expired).await
+            keeper.collector.dry_run(force, expired).await
         } else {
-            keeper.collect(BucketGcRequest { dry_run, force }).await
+            keeper
+                .collector
+                .collect(BucketGcRequest { dry_run, force })
+                .await
         };
         match outcome {
             Ok(bucket) => reply.bucket = Some(bucket),
             Err(failure) => reply.bucket_failed = Some(failure.to_string()),
         }
     } else {
-        reply.bucket_is_keepers = cluster.is_some_and(|cluster| cluster.bucket().is_some());
+        reply.bucket_is_keepers = cluster.is_some_and(|cluster| cluster.context.bucket.is_some());
     }
     Ok(reply)
 }
@@ -102,14 +105,14 @@ pub(crate) async fn collect_bucket(
     request: BucketGcRequest,
 ) -> Result<BucketGcReply, Failure> {
     let cluster = services.require_cluster()?;
-    if let Some(collector) = &cluster.collector {
-        return collector.collect(request).await;
+    if let Some(jobs) = &cluster.bucket_jobs {
+        return jobs.collector.collect(request).await;
     }
-    let keepers = cluster.view.other_keepers_with_bucket();
+    let keepers = cluster.context.view.other_keepers_with_bucket();
     if keepers.is_empty() {
         return Err(no_bucket());
     }
-    let names = keepers.into_iter().map(|node| cluster.name_of(node));
+    let names = keepers.into_iter().map(|node| cluster.member.name_of(node));
     let message = format!(
         "only a keeper with `[s3]` collects the bucket: run this on {}",
         names.collect::<Vec<_>>().join(" or ")
@@ -129,15 +132,7 @@ pub(crate) async fn wait_for_bucket(
     let cluster = services.require_cluster()?;
     let cache = services.local.caches.find(request.cache.as_str());
     let cache = cache.ok_or_else(no_such_cache)?;
-    wait_until_durable(
-        &cluster.parts.announcer,
-        &cluster.parts.configs,
-        &cluster.context,
-        cluster.backlog(),
-        &cache,
-        request,
-    )
-    .await
+    wait_until_durable(&cluster.member, cluster.backlog(), &cache, request).await
 }
 
 /// At most this many NARs are repaired at a time.

@@ -14,6 +14,7 @@ use crate::api::{CachePatch, CacheView, ErrorKind, KeyRetire};
 use crate::auth::Caller;
 use crate::caches::announce::ClusterPublishing;
 use crate::caches::{Cache, CacheError, SharedCache, generate_key, patched_settings};
+use crate::cluster::context::ClusterContext;
 use crate::jobs::keys::retire::retire_keys;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
@@ -49,7 +50,7 @@ pub(crate) fn create_cache(
         (Some(false), _) | (None, None) => None,
         (Some(true), _) => Some(cluster_to_share(services, name)?),
         (None, Some(cluster)) => {
-            unshared_because = why_not_shared(&cluster, name);
+            unshared_because = why_not_shared(&cluster.context, name);
             unshared_because.is_none().then_some(cluster)
         }
     };
@@ -81,14 +82,14 @@ pub(crate) fn tenant_mark_refusal() -> Failure {
     Failure::new(ErrorKind::Forbidden, message)
 }
 
-fn why_not_shared(cluster: &Cluster, name: &CacheName) -> Option<String> {
-    let certificate = cluster.members.certificate();
+fn why_not_shared(context: &ClusterContext, name: &CacheName) -> Option<String> {
+    let certificate = context.members.certificate();
     let is_certified = certificate.is_some_and(|own| own.value().scopes.may_sign(name));
-    if !cluster.members.may_write(name) {
+    if !context.members.may_write(name) {
         Some(format!(
             "this node may not write a cache called {name} in its cluster"
         ))
-    } else if !is_certified || cluster.is_keyless(cluster.context.me) {
+    } else if !is_certified || context.is_keyless(context.me) {
         Some(
             "this node is a member with --no-key, and the creator of a cache has its key"
                 .to_owned(),
@@ -133,11 +134,11 @@ pub(crate) fn patch_cache(
             };
             // The lock excludes other edits. The `applier` normally copies the settings in the log into the local
             // cache. That is paused during `save`, so that older settings cannot undo it.
-            let _editing = cluster.parts.configs.editing.lock();
+            let _editing = cluster.member.configs.editing.lock();
             if is_for_all {
-                cluster.parts.applier.change_cache(id, None, change)?;
+                cluster.member.applier.change_cache(id, None, change)?;
             }
-            cluster.parts.applier.with_adoption_paused(save)?
+            cluster.member.applier.with_adoption_paused(save)?
         }
         None => save()?,
     };
@@ -150,14 +151,14 @@ pub(crate) fn patch_cache(
 
 fn cluster_to_share(services: &Services, name: &CacheName) -> Result<Arc<Cluster>, Failure> {
     let cluster = services.require_cluster()?;
-    match why_not_shared(&cluster, name) {
+    match why_not_shared(&cluster.context, name) {
         Some(why) => Err(Failure::new(ErrorKind::Forbidden, why)),
         None => Ok(cluster),
     }
 }
 
 fn share(services: &Services, cluster: &Cluster, cache: &Cache) -> Result<Arc<Cache>, Failure> {
-    cluster.parts.configs.share(cache)?;
+    cluster.member.configs.share(cache)?;
     find_cache(services, &cache.name)
 }
 
@@ -185,12 +186,12 @@ fn check_shared(cache: &Cache, patch: &CachePatch) -> Result<(), Failure> {
 pub(crate) fn destroy_cache(services: &Services, name: &CacheName) -> Result<Arc<Cache>, Failure> {
     let cache = find_cache(services, name)?;
     match services.as_shared(&cache) {
-        Some((shared, cluster)) if !cluster.parts.configs.is_owner(&shared.id)? => {
-            let ended = cluster.parts.configs.revoke_orphaned_cache(shared.id);
+        Some((shared, cluster)) if !cluster.member.configs.is_owner(&shared.id)? => {
+            let ended = cluster.member.configs.revoke_orphaned_cache(shared.id);
             ended.map_err(|error| add_admin_hint(&cluster, error.into()))?;
         }
         Some((shared, cluster)) => {
-            let applier = &cluster.parts.applier;
+            let applier = &cluster.member.applier;
             applier.change_cache(shared.id, None, |config| config.destroyed = true)?
         }
         None => {}
@@ -226,7 +227,7 @@ pub(crate) fn replace_key(
             let rotate = |config: &mut CacheConfig| {
                 config.rotate_key(secret.public(), old_until.map(UnixTime))
             };
-            let applier = &cluster.parts.applier;
+            let applier = &cluster.member.applier;
             applier.change_cache(*id, Some(&secret), rotate)?;
             find_cache(services, name)?
         }
@@ -258,7 +259,7 @@ pub(crate) async fn wait_for_key_journal(services: &Services) {
     if let Some(cluster) = services.cluster.get()
         && let Some(keeper) = cluster.keeper()
     {
-        keeper.writer.backlog.flush_journal().await;
+        keeper.uploader.backlog.flush_journal().await;
     }
 }
 
@@ -266,6 +267,7 @@ pub(crate) async fn wait_for_key_journal(services: &Services) {
 fn refuse_ended(services: &Services, key: &PublicKey) -> Result<(), CacheError> {
     if let Some(cluster) = services.cluster.get()
         && let Some(cache) = cluster
+            .context
             .view
             .with_directory(|directory| directory.cache_that_dropped_key(key).cloned())
     {
@@ -311,10 +313,10 @@ fn require_ownership(
     let Some((shared, cluster)) = services.as_shared(cache) else {
         return Ok(None);
     };
-    if cluster.parts.configs.is_owner(&shared.id)? && cluster.parts.writer.may_write(shared.id) {
+    if cluster.member.configs.is_owner(&shared.id)? && cluster.context.log.may_write(shared.id) {
         Ok(Some((shared.id, cluster)))
     } else {
-        let error = cluster.parts.configs.not_owner_error(shared.id);
+        let error = cluster.member.configs.not_owner_error(shared.id);
         // The hint names the administrators, on whose nodes the command would work.
         Err(add_admin_hint(&cluster, error.into()))
     }
@@ -323,7 +325,7 @@ fn require_ownership(
 /// Returns the cluster of a shared cache that this node may write, or `None` for a local cache.
 ///
 /// **Errors**: 403 if this node may not write the cache; 503 for a few seconds after joining, while the node itself
-/// (`writer`) knows of its permission, but the replicated logs (`view`) do not show it yet.
+/// (`log`) knows of its permission, but the replicated logs (`view`) do not show it yet.
 pub(crate) fn require_write_access(
     services: &Services,
     cache: &Cache,
@@ -332,14 +334,20 @@ pub(crate) fn require_write_access(
         refuse_while_returning(services, cache)?;
         return Ok(None);
     };
-    if cluster.view.may_write(cluster.context.me, shared.id) {
+    if cluster
+        .context
+        .view
+        .may_write(cluster.context.me, shared.id)
+    {
         return Ok(Some((shared, cluster)));
     }
     let name = &cache.name;
-    if let Some(why) = cluster.parts.announcer.exclusion_reason() {
+    if let Some(why) = cluster.member.announcer.exclusion_reason() {
         return Err(Failure::new(ErrorKind::Forbidden, why));
     }
-    if cluster.parts.writer.may_write(shared.id) && !cluster.view.is_revoked(cluster.context.me) {
+    if cluster.context.log.may_write(shared.id)
+        && !cluster.context.view.is_revoked(cluster.context.me)
+    {
         let message = format!(
             "this node joined its cluster just now and cannot change {name} yet: try again"
         );
@@ -347,7 +355,7 @@ pub(crate) fn require_write_access(
     }
     let message = format!(
         "this node may not write {name} in its cluster: an administrator allows that with {}",
-        cluster.view.command_to_allow_writing(cache)
+        cluster.context.view.command_to_allow_writing(cache)
     );
     Err(Failure::new(ErrorKind::Forbidden, message))
 }
@@ -359,12 +367,12 @@ fn refuse_while_returning(services: &Services, cache: &Cache) -> Result<(), Fail
         return Ok(());
     };
     let name = &cache.name;
-    let certificate = cluster.members.effective_certificate();
+    let certificate = cluster.context.members.effective_certificate();
     let may_read = certificate.is_some_and(|own| own.scopes.may_read(name, cache.settings.public));
     if left.cluster != cluster.id || !may_read {
         return Ok(());
     }
-    let undecrypted = cluster.view.directory().undecrypted_caches();
+    let undecrypted = cluster.context.view.directory().undecrypted_caches();
     if cluster.is_joining() || undecrypted.contains(&left.cache) {
         let message = format!(
             "this node has joined its cluster again, but does not have {name} back yet: try again \

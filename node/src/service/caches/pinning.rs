@@ -123,7 +123,7 @@ async fn set_revision(
             PinError::Store(error) => error.into(),
         })?;
         let dropped = dropped.map(|pin| pin.path);
-        let retention = &cluster.parts.retention;
+        let retention = &cluster.member.retention;
         retention.pin(&shared, &pin, dropped.as_ref())?;
         Ok((pin, Some((cluster, members))))
     });
@@ -149,7 +149,7 @@ pub(crate) async fn unpin(
         services.blocking(
             move |services| match require_write_access(services, &cache)? {
                 Some((shared, cluster)) => {
-                    Ok::<_, Failure>(cluster.parts.retention.unpin(shared.id, &pin)?)
+                    Ok::<_, Failure>(cluster.member.retention.unpin(shared.id, &pin)?)
                 }
                 None => Ok(services.local.store.unpin(&cache.name, &pin)?),
             },
@@ -202,7 +202,7 @@ fn was_removed(
 ) -> Result<bool, StoreError> {
     let store = &services.local.store;
     match services.as_shared(cache) {
-        Some((shared, cluster)) => Ok(is_removed(&cluster.view, shared.id, hash)),
+        Some((shared, cluster)) => Ok(is_removed(&cluster.context.view, shared.id, hash)),
         None => Ok(store.listed_path(&cache.name, hash)?.is_none()),
     }
 }

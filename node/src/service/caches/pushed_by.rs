@@ -24,7 +24,6 @@ use crate::cluster::network::query::{PeerReply, PushedByQuery};
 use crate::cluster::replica::change_error::log_failure;
 use crate::service::Services;
 use crate::service::caches::manage::require_write_access;
-use crate::service::cluster::Cluster;
 
 impl Services {
     /// Records the caller's token subject as the pusher of the new or changed paths. The admin is not recorded.
@@ -44,7 +43,14 @@ impl Services {
             let known = self.info(cache, hash)?.or_else(|| {
                 // A peer may have reported the path before its announcement reaches this node.
                 let (shared, cluster) = self.as_shared(cache)?;
-                Some(cluster.finder.found_by_query(shared.id, hash)?.info.clone())
+                Some(
+                    cluster
+                        .member
+                        .finder
+                        .found_by_query(shared.id, hash)?
+                        .info
+                        .clone(),
+                )
             });
             // Compare fingerprints, not only NAR hashes, since a bad push may change just the references.
             if known.is_none_or(|known| known.fingerprint(store_dir) != info.fingerprint(store_dir))
@@ -82,14 +88,15 @@ pub(crate) async fn find_pushed_paths(
     let here = services.blocking(move |services| services.pushed_by(&by, &cache.name));
     let mut replies = vec![(services.local.identity().node_id(), Some(here.await?))];
     if let Some((shared, cluster)) = shared {
-        let members = cluster.view.members();
+        let members = cluster.context.view.members();
         let mut readers: Vec<_> = members.iter().map(|member| member.node).collect();
-        readers
-            .retain(|node| *node != cluster.context.me && cluster.view.may_read(*node, shared.id));
+        readers.retain(|node| {
+            *node != cluster.context.me && cluster.context.view.may_read(*node, shared.id)
+        });
         let dials = Semaphore::new(DIALS_MAX);
         let queries = readers
             .iter()
-            .map(|reader| query_member(&cluster, &dials, *reader, shared.id, &subject));
+            .map(|reader| query_member(&cluster.context, &dials, *reader, shared.id, &subject));
         let pushed = join_all(queries).await;
         replies.extend(readers.into_iter().zip(pushed));
     }
@@ -112,13 +119,12 @@ pub(crate) async fn find_pushed_paths(
 
 /// Fetches all pages from one node, or returns `None`. In a large cluster it may have to be dialed, which is throttled.
 async fn query_member(
-    cluster: &Cluster,
+    context: &ClusterContext,
     dials: &Semaphore,
     node: NodeId,
     cache: CacheId,
     subject: &str,
 ) -> Option<PushedPaths> {
-    let context = &cluster.context;
     let pages = fetch_all_pages(context, node, cache, subject);
     if context.is_connected(&node) || !context.network.is_dialing_on_demand() {
         return pages.await;
@@ -157,7 +163,7 @@ async fn fetch_all_pages(
 
 /// Returns a page of the paths that a subject pushed here. Returns `None` if the peer is not authorized.
 pub(crate) async fn reply_to_pushed_by(
-    cluster: &Cluster,
+    context: &ClusterContext,
     services: &Arc<Services>,
     from: NodeId,
     request: PushedByQuery,
@@ -166,7 +172,7 @@ pub(crate) async fn reply_to_pushed_by(
     let subject = request.subject;
     let after = request.after;
     // A member that may remove paths may also see who pushed them.
-    if !cluster.view.may_write(from, cache) {
+    if !context.view.may_write(from, cache) {
         return None;
     }
     let cache = services.local.caches.find_shared(&cache)?;

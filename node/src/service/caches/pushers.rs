@@ -35,7 +35,7 @@ impl Services {
     pub(crate) fn pushers_of_row(&self, cache: &Cache, row: &PathRow) -> FirstPushers {
         // Most paths have only their pusher's record. The row then says the same, and is faster to read.
         let is_complete = self.as_shared(cache).is_none_or(|(shared, cluster)| {
-            let dots = cluster.view.dots(shared.id, row.info.path.hash());
+            let dots = cluster.context.view.dots(shared.id, row.info.path.hash());
             let first = row.pushers.first().map(|pusher| pusher.node);
             matches!(dots[..], [dot] if first == Some(*dot.node.as_bytes()))
         });
@@ -53,9 +53,12 @@ impl Services {
             return FirstPushers::default();
         };
         let hash = info.path.hash();
-        let recorded = cluster.view.pushers((shared.id, *hash), &info.nar_hash);
+        let recorded = cluster
+            .context
+            .view
+            .pushers((shared.id, *hash), &info.nar_hash);
         // If the logs name no pusher yet, a peer's recent reply to a lookup may.
-        match cluster.finder.found_by_query(shared.id, hash) {
+        match cluster.member.finder.found_by_query(shared.id, hash) {
             Some(found) if recorded.is_empty() && found.info.nar_hash == info.nar_hash => {
                 found.pushers.clone()
             }
@@ -84,7 +87,7 @@ impl Services {
         if node == self.local.identity().node_id() {
             NodeLabel::from_agent(&agent_string(self.local.config.cluster.name.as_deref())).name
         } else {
-            self.cluster.get()?.label_of(node).name
+            self.cluster.get()?.member.label_of(node).name
         }
     }
 }
@@ -92,13 +95,20 @@ impl Services {
 /// Lists all members, even revoked ones, and every node that a record of the cache names. Reads every record.
 pub(crate) fn known_nodes(services: &Services, cache: &Cache) -> Result<Vec<KnownNode>, Failure> {
     let (shared, cluster) = require_shared(services, cache)?;
-    let mut nodes: BTreeSet<NodeId> = cluster.names.nodes().into_iter().collect();
-    nodes.extend(cluster.view.directory().members().map(|member| member.node));
+    let mut nodes: BTreeSet<NodeId> = cluster.member.names.nodes().into_iter().collect();
+    nodes.extend(
+        cluster
+            .context
+            .view
+            .directory()
+            .members()
+            .map(|member| member.node),
+    );
     let mut known = BTreeSet::new();
-    for hash in cluster.view.hashes(shared.id) {
-        for dot in cluster.view.dots(shared.id, &hash) {
+    for hash in cluster.context.view.hashes(shared.id) {
+        for dot in cluster.context.view.dots(shared.id, &hash) {
             nodes.insert(dot.node);
-            let record = cluster.view.path_at(dot);
+            let record = cluster.context.view.path_at(dot);
             for pusher in record.iter().flat_map(|record| record.pushers.iter()) {
                 let PusherView { node, name, .. } = services.pusher_view(pusher);
                 known.insert(KnownNode { node, name });
@@ -120,7 +130,7 @@ pub(crate) fn pushes_of(
     since: u64,
 ) -> Result<MemberPushes, Failure> {
     let (shared, cluster) = require_shared(services, cache)?;
-    let view = &cluster.view;
+    let view = &cluster.context.view;
     let context = &cluster.context;
     let mut found = MemberPushes {
         has_unread_journal: view.unread_journals().contains(&member)

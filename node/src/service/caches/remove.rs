@@ -76,13 +76,13 @@ pub(crate) fn remove_paths(
         }
         if let Some((shared, cluster)) = services.as_shared(cache) {
             // The paths are hidden until the removal is applied. This node's promises to keep copies of them end too.
-            cluster.finder.hide(shared.id, &to_remove);
-            let parts = &cluster.parts;
+            cluster.member.finder.hide(shared.id, &to_remove);
+            let member = &cluster.member;
             let quarantine = request.quarantine_kind();
-            parts
+            member
                 .announcer
                 .remove(&shared, &to_remove, &rows, quarantine)?;
-            parts.promises.withdraw_deleted(&shared, &rows)?;
+            member.promises.withdraw_deleted(&shared, &rows)?;
         } else if let Err(error) = remember(&services.local, cache, &to_remove, &rows, request) {
             // Removing must work on a full disk.
             tracing::warn!(
@@ -152,7 +152,7 @@ fn needed_by_others(
     let store = &services.local.store;
     store.retain_unreferenced(&cache.name, &mut unreferenced, paths)?;
     if let Some((shared, cluster)) = services.as_shared(cache) {
-        let view = &cluster.view;
+        let view = &cluster.context.view;
         let searched = view.retain_unreferenced(shared.id, &mut unreferenced, paths);
         searched.map_err(Failure::internal)?;
     }
@@ -198,11 +198,11 @@ pub(crate) fn find_remote_path(
     let (shared, cluster) = services.as_shared(cache)?;
     let started = Instant::now();
     loop {
-        if let Some(record) = cluster.view.path(shared.id, hash) {
+        if let Some(record) = cluster.context.view.path(shared.id, hash) {
             return Some(record.info.path);
         }
         // Only paths in the directory can be removed. A path that a peer reported will be there soon.
-        cluster.finder.found_by_query(shared.id, hash)?;
+        cluster.member.finder.found_by_query(shared.id, hash)?;
         if started.elapsed() > GOSSIP_WAIT_MAX {
             return None;
         }

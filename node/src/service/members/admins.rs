@@ -18,6 +18,7 @@ use tokio::time::{Instant, timeout};
 use crate::api::admins::{MemberRightsChange, MemberRightsReply};
 use crate::api::failure::Failure;
 use crate::api::{ErrorKind, FIRST_CACHE};
+use crate::cluster::context::ClusterContext;
 use crate::cluster::directory::events::ClusterEvent;
 use crate::cluster::log_writer::HasLogWriter;
 use crate::jobs::member::cluster_key::is_admin;
@@ -34,12 +35,12 @@ pub(crate) async fn set_rights(
     change: MemberRightsChange,
 ) -> Result<MemberRightsReply, Failure> {
     let member = find_member_to_change(cluster, node)?;
-    if cluster.view.admins().contains(&member.node) {
+    if cluster.context.view.admins().contains(&member.node) {
         if !change.demote {
             let message = "an administrator has all rights: run `attic-node admin remove` first";
             return Err(Failure::new(ErrorKind::Conflict, message));
         }
-        require_other_admin(cluster, member.node)?;
+        require_other_admin(&cluster.context, member.node)?;
     }
     let old = &member.scopes;
     let write = change.write.unwrap_or_else(|| patterns(old.write()));
@@ -54,35 +55,35 @@ pub(crate) async fn set_rights(
     }
     let read = change.read.unwrap_or(read);
     let mut scopes = parse_scopes(&read, &write)?;
-    let was_keyless = cluster.is_keyless(member.node);
+    let was_keyless = cluster.context.is_keyless(member.node);
     if change.no_key.unwrap_or(was_keyless) {
         scopes = scopes.keyless().map_err(Failure::bad_request)?;
         // Refuses if an outdated member may hand out the keys anyway, or if this member owns a cache and so can make
         // its own key. Merely narrowing the scopes of a keyless member must always work, so it is not checked.
         if change.no_key.is_some() || !scopes.is_within(&member.scopes) {
             keyless::check_granters(cluster, &scopes)?;
-            keyless::check_owns_nothing(cluster, member.node)?;
+            keyless::check_owns_nothing(&cluster.context, member.node)?;
         }
     }
-    let scopes = scopes.with_public_names(public_names(cluster));
+    let scopes = scopes.with_public_names(public_names(&cluster.context));
     let keys_to_rotate = if was_keyless {
         Vec::new()
     } else {
-        caches_to_rotate(cluster, &member.scopes, &scopes)
+        caches_to_rotate(&cluster.context, &member.scopes, &scopes)
     };
     let terms = (role, scopes.clone());
     announce(cluster, member.node, terms, |rights| rights).await?;
-    let has_arrived = || async { !cluster.view.has_pending_rights(member.node) };
+    let has_arrived = || async { !cluster.context.view.has_pending_rights(member.node) };
     cluster.context.network.reach(&[member.node]).await;
     // `reach` has dialed the member. Waiting is useless if no connection is open.
     let pending = if cluster.context.is_connected(&member.node) {
-        !wait_until(cluster, has_arrived).await
+        !wait_until(&cluster.context, has_arrived).await
     } else {
         !has_arrived().await
     };
     Ok(MemberRightsReply {
         unheard: cluster.is_log_undelivered().await,
-        unknown_caches: unknown_caches(cluster, &scopes),
+        unknown_caches: unknown_caches(&cluster.context, &scopes),
         keys_to_rotate,
         ..rights_reply(role, &scopes, pending)
     })
@@ -94,16 +95,16 @@ pub(crate) async fn add_admin(
     node: &str,
 ) -> Result<MemberRightsReply, Failure> {
     let Certificate { node, .. } = find_member_to_change(cluster, node)?;
-    if !cluster.view.admins().contains(&node) {
-        keyless::check_new_admin(cluster, node)?;
+    let context = &cluster.context;
+    if !context.view.admins().contains(&node) {
+        keyless::check_new_admin(context, node)?;
         announce(cluster, node, all_rights(), MemberRights::as_admin).await?;
     }
-    let has_key = || async {
-        is_admin(&cluster.context, node).await && !cluster.view.has_pending_rights(node)
-    };
-    cluster.context.network.reach(&[node]).await;
-    let is_done = node == cluster.context.me
-        || (cluster.context.is_connected(&node) && wait_until(cluster, has_key).await);
+    let has_key =
+        || async { is_admin(context, node).await && !context.view.has_pending_rights(node) };
+    context.network.reach(&[node]).await;
+    let is_done =
+        node == context.me || (context.is_connected(&node) && wait_until(context, has_key).await);
     Ok(all_rights_reply(cluster, !is_done).await)
 }
 
@@ -113,13 +114,13 @@ pub(crate) async fn remove(
     node: &str,
 ) -> Result<MemberRightsReply, Failure> {
     let Certificate { node, .. } = find_member_to_change(cluster, node)?;
-    if !cluster.view.admins().contains(&node) {
+    if !cluster.context.view.admins().contains(&node) {
         return Err(Failure::new(
             ErrorKind::Conflict,
             "that node is no administrator",
         ));
     }
-    require_other_admin(cluster, node)?;
+    require_other_admin(&cluster.context, node)?;
     announce(cluster, node, all_rights(), |rights| rights).await?;
     cluster.context.network.reach(&[node]).await;
     let pending = node != cluster.context.me && !cluster.context.is_connected(&node);
@@ -128,17 +129,19 @@ pub(crate) async fn remove(
 
 /// Gives up this node's administrator rights before it leaves, so that it does not get them back by joining again.
 pub(crate) async fn step_down(cluster: &Cluster) -> Result<(), Failure> {
-    let announced = cluster.parts.member_records.blocking(|records| {
-        let key = records.members.admin_key().ok()?;
+    let announced = cluster.member.blocking(|member| {
+        let ClusterContext {
+            view, members, log, ..
+        } = &member.context;
+        let key = members.admin_key().ok()?;
         let ordinary_terms = (Role::Member, Scopes::read_all());
-        let me = records.view.me;
+        let me = view.me;
         // The last administrator stays one, because a node with the key claims that role whenever nobody has it.
-        if records.view.admins().iter().all(|node| *node == me) {
+        if view.admins().iter().all(|node| *node == me) {
             return None;
         }
-        let members = &records.members;
         let rights = members.sign_rights(&key, me, ordinary_terms, |rights| rights);
-        Some(records.writer.append(vec![Record::Rights(rights)]))
+        Some(log.append(vec![Record::Rights(rights)]))
     });
     if let Some(commit) = announced.await {
         commit.wait_async().await?;
@@ -147,7 +150,7 @@ pub(crate) async fn step_down(cluster: &Cluster) -> Result<(), Failure> {
 }
 
 pub(crate) fn require_admin(cluster: &Cluster) -> Result<ClusterKey, Failure> {
-    let key = cluster.members.admin_key();
+    let key = cluster.context.members.admin_key();
     key.map_err(|error| add_admin_hint(cluster, error.into()))
 }
 
@@ -159,25 +162,26 @@ pub(crate) async fn announce(
     terms: (Role, Scopes),
     change: impl FnOnce(MemberRights) -> MemberRights,
 ) -> Result<(), Failure> {
+    let members = &cluster.context.members;
     // Having the key is enough, because a node that restores a backup calls this before it is an administrator.
-    let key = cluster.members.cluster_key();
+    let key = members.cluster_key();
     let key = key.map_or_else(|| require_admin(cluster), Ok)?;
-    let rights = cluster.members.sign_rights(&key, node, terms, change);
-    let writer = &cluster.parts.writer;
-    let commit = writer.blocking(|writer| writer.append(vec![Record::Rights(rights)]));
+    let rights = members.sign_rights(&key, node, terms, change);
+    let log = &cluster.context.log;
+    let commit = log.blocking(|log| log.append(vec![Record::Rights(rights)]));
     Ok(commit.await.wait_async().await?)
 }
 
 /// Waits a few seconds for `condition`, and longer while other members' logs are arriving. Returns whether it is met.
 pub(crate) async fn wait_until<F: Future<Output = bool>>(
-    cluster: &Cluster,
+    context: &ClusterContext,
     condition: impl Fn() -> F,
 ) -> bool {
-    let events = &cluster.context.events;
+    let events = &context.events;
     let mut changes = events.subscribe(ClusterEvent::DirectoryApplied);
     let deadline = Instant::now() + WAIT_MAX;
     while !condition().await {
-        if Instant::now() >= deadline && cluster.view.replica().sync_progress().left.is_none() {
+        if Instant::now() >= deadline && context.view.replica().sync_progress().left.is_none() {
             return false;
         }
         let _ = timeout(WAIT_MAX / 20, changes.next()).await;
@@ -199,9 +203,9 @@ pub(crate) fn parse_scopes(read: &[String], write: &[String]) -> Result<Scopes, 
 }
 
 /// The original names of the cluster's public caches, with the first cache first.
-pub(crate) fn public_names(cluster: &Cluster) -> Vec<CachePattern> {
+pub(crate) fn public_names(context: &ClusterContext) -> Vec<CachePattern> {
     let mut names = Vec::new();
-    for cache in cluster.context.local.caches.shared() {
+    for cache in context.local.caches.shared() {
         if cache.settings.public {
             names.push(
                 cache
@@ -221,11 +225,11 @@ pub(crate) fn public_names(cluster: &Cluster) -> Vec<CachePattern> {
 }
 
 /// The patterns that match no cache of the cluster, and so may be misspelt.
-fn unknown_caches(cluster: &Cluster, scopes: &Scopes) -> Vec<String> {
-    let caches = cluster.view.caches().into_iter();
+fn unknown_caches(context: &ClusterContext, scopes: &Scopes) -> Vec<String> {
+    let caches = context.view.caches().into_iter();
     let mut names: Vec<_> = caches.map(|(.., config)| config.genesis.name).collect();
     // The log may not have a cache that was shared just now.
-    for cache in cluster.context.local.caches.shared() {
+    for cache in context.local.caches.shared() {
         names.push(cache.name.clone());
     }
     let mut unknown = [scopes.read(), scopes.write()].concat();
@@ -240,8 +244,8 @@ fn unknown_caches(cluster: &Cluster, scopes: &Scopes) -> Vec<String> {
 }
 
 /// Returns the caches whose signing key should be replaced, because the member knows it but loses the right to it.
-fn caches_to_rotate(cluster: &Cluster, before: &Scopes, after: &Scopes) -> Vec<String> {
-    let caches = cluster.view.caches().into_iter();
+fn caches_to_rotate(context: &ClusterContext, before: &Scopes, after: &Scopes) -> Vec<String> {
+    let caches = context.view.caches().into_iter();
     let names = caches.map(|(.., config)| config.genesis.name);
     let lost = names.filter(|name| before.may_write(name) && !after.may_sign(name));
     lost.map(|name| name.to_string()).collect()
@@ -250,17 +254,17 @@ fn caches_to_rotate(cluster: &Cluster, before: &Scopes, after: &Scopes) -> Vec<S
 fn find_member_to_change(cluster: &Cluster, node: &str) -> Result<Certificate, Failure> {
     require_admin(cluster)?;
     let node = node.parse::<NodeId>().ok();
-    let mut members = cluster.view.members().into_iter();
+    let mut members = cluster.context.view.members().into_iter();
     let found = members.find(|member| Some(member.node) == node);
     let message = "no member of the cluster has this id";
     found.ok_or_else(|| Failure::new(ErrorKind::NoSuchPeer, message))
 }
 
-fn require_other_admin(cluster: &Cluster, node: NodeId) -> Result<(), Failure> {
-    let admins = cluster.view.admins();
+fn require_other_admin(context: &ClusterContext, node: NodeId) -> Result<(), Failure> {
+    let admins = context.view.admins();
     if admins
         .iter()
-        .all(|admin| *admin == node || cluster.view.has_pending_rights(*admin))
+        .all(|admin| *admin == node || context.view.has_pending_rights(*admin))
     {
         let message = "that is the last administrator: make another one with `attic-node admin add NODE` first";
         return Err(Failure::new(ErrorKind::Conflict, message));

@@ -3,7 +3,7 @@
 use crate::api::ErrorKind;
 use crate::api::failure::Failure;
 use crate::jobs::bucket::check::no_bucket;
-use crate::jobs::bucket::journal::write_genesis;
+use crate::jobs::bucket::journal::put_genesis;
 use crate::service::Services;
 use crate::service::members::admins::require_admin;
 use crate::sys::log::chain;
@@ -14,7 +14,7 @@ pub(crate) async fn adopt_bucket(services: &Services) -> Result<(), Failure> {
     let cluster = services.require_cluster()?;
     require_admin(&cluster)?;
     let backlog = cluster.backlog().ok_or_else(no_bucket)?;
-    write_genesis(&cluster.parts.configs)
+    put_genesis(&cluster.context)
         .await
         .map_err(|error| Failure::new(ErrorKind::Conflict, chain(&error)))?;
     backlog.adopted.notify_one();

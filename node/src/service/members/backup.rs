@@ -24,8 +24,8 @@ use crate::service::members::joining::enter;
 use crate::service::status::overview::is_shut_out;
 
 pub(crate) fn backup(cluster: &Cluster) -> Result<BackupText, Failure> {
-    let mut known = ticket_addresses(&cluster.context, &cluster.addresses);
-    known.extend(cluster.addresses.all());
+    let mut known = ticket_addresses(&cluster.context, &cluster.member.addresses);
+    known.extend(cluster.member.addresses.all());
     let mut addresses: Vec<NodeAddress> = Vec::new();
     for (node, address) in known {
         if let Ok(address) = NodeAddress::new(&address.to_string(), node)
@@ -36,7 +36,7 @@ pub(crate) fn backup(cluster: &Cluster) -> Result<BackupText, Failure> {
     }
     let backup = ClusterBackup {
         key: require_admin(cluster)?,
-        genesis: Some(cluster.members.genesis()),
+        genesis: Some(cluster.context.members.genesis()),
         addresses,
     };
     Ok(BackupText {
@@ -48,7 +48,7 @@ pub(crate) fn backup(cluster: &Cluster) -> Result<BackupText, Failure> {
 pub(crate) async fn announce_backup(cluster: &Cluster) -> Result<(), Failure> {
     require_admin(cluster)?;
     let me = cluster.context.me;
-    let known = cluster.members.view();
+    let known = cluster.context.members.view();
     if known.rights_of(&me).is_some_and(|rights| rights.has_backup) {
         return Ok(());
     }
@@ -75,23 +75,23 @@ pub(crate) async fn restore(services: &Arc<Services>, text: &str) -> Result<Rest
         renamed = first_sync::require(services, &cluster).await?.renamed;
     }
     let me = cluster.context.me;
-    let records = &cluster.parts.member_records;
-    records
-        .blocking(|records| records.members.install_cluster_key(backup.key))
+    let member = &cluster.member;
+    member
+        .blocking(|member| member.context.members.install_cluster_key(backup.key))
         .await?;
     announce(&cluster, me, all_rights(), admin_with_backup).await?;
-    records
-        .blocking(|records| records.members.force_own_renewal())
+    member
+        .blocking(|member| member.context.members.force_own_renewal())
         .await?;
     // A private cache stays unopened until this node has its read key.
     let has_keys = || async {
         let shared = cluster.context.local.caches.shared();
-        !cluster.view.has_pending_rights(me)
-            && cluster.view.count_unopened_caches() == 0
-            && shared.len() == cluster.view.caches().len()
+        !cluster.context.view.has_pending_rights(me)
+            && cluster.context.view.count_unopened_caches() == 0
+            && shared.len() == cluster.context.view.caches().len()
             && shared.iter().all(|cache| cache.secret.is_some())
     };
-    wait_until(&cluster, has_keys).await;
+    wait_until(&cluster.context, has_keys).await;
     Ok(RestoreReply {
         name: cluster.name.clone(),
         renamed,

@@ -22,12 +22,16 @@ pub(crate) async fn adopt_caches(
 ) -> Result<CacheNameChanges, Failure> {
     let cluster = Arc::clone(cluster);
     let adopted = services.blocking(move |services| {
-        let applier = &cluster.parts.applier;
-        cluster.view.sync_logs().map_err(Failure::internal)?;
+        let applier = &cluster.member.applier;
+        cluster
+            .context
+            .view
+            .sync_logs()
+            .map_err(Failure::internal)?;
         let changes = free_names(services, &cluster)?;
         applier.start_adopting();
         applier.run_steps(&[ApplyStep::Caches, ApplyStep::SigningKeys, ApplyStep::Rejoin])?;
-        cluster.members.files.finish_joining()?;
+        cluster.context.members.files.finish_joining()?;
         // The event loop has skipped the changes of caches that were not adopted yet, so all are applied again.
         apply_changes(&cluster, vec![DirectoryChange::Everything]);
         Ok(changes)
@@ -38,7 +42,7 @@ pub(crate) async fn adopt_caches(
 /// Frees the name of each of the cluster's caches that is yet to be adopted, unless a shared cache holds that name.
 fn free_names(services: &Services, cluster: &Cluster) -> Result<CacheNameChanges, Failure> {
     let caches = &services.local.caches;
-    let applier = &cluster.parts.applier;
+    let applier = &cluster.member.applier;
     let mut changes = CacheNameChanges::default();
     for (id, name, config) in applier.readable_caches() {
         let same_name = caches.find(name.as_str());

@@ -12,10 +12,10 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::api::ErrorKind;
 use crate::api::cluster::JOIN_INCOMPLETE;
 use crate::api::failure::Failure;
+use crate::cluster::context::ClusterContext;
 use crate::cluster::log_writer::HasLogWriter;
 use crate::cluster::network::peer_exchange::wait_for_members;
 use crate::cluster::paths::flush::flush;
-use crate::cluster::replica::member_records::MemberRecords;
 use crate::cluster::slot::no_cluster_failure;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
@@ -76,7 +76,7 @@ pub(crate) async fn wait(
         if services.cluster.get().is_none() {
             return Err(no_cluster_failure());
         }
-        let view = cluster.view.clone();
+        let view = cluster.context.view.clone();
         let SyncProgress { fetched, left } = blocking(move || view.replica().sync_progress()).await;
         step.set_progress(fetched, left.map_or(0, |left| fetched.saturating_add(left)));
         // `left`, the amount still to fetch, is known only while a request runs. The network ends a stalled request
@@ -84,7 +84,7 @@ pub(crate) async fn wait(
         if fetched > fetched_before {
             fetched_before = fetched;
             progressed_at = Instant::now();
-        } else if left.is_none() && progressed_at.elapsed() >= stall_timeout(cluster) {
+        } else if left.is_none() && progressed_at.elapsed() >= stall_timeout(&cluster.context) {
             return Ok(None);
         }
         let _ = timeout(PROGRESS_INTERVAL, states.changed()).await;
@@ -100,8 +100,8 @@ pub(crate) async fn require(
     changes.ok_or_else(|| Failure::new(ErrorKind::Conflict, JOIN_INCOMPLETE))
 }
 
-fn stall_timeout(cluster: &Cluster) -> Duration {
-    if cluster.context.network.peers().is_empty() {
+fn stall_timeout(context: &ClusterContext) -> Duration {
+    if context.network.peers().is_empty() {
         STALL_TIMEOUT_ALONE
     } else {
         STALL_TIMEOUT_CONNECTED
@@ -124,7 +124,7 @@ async fn poll_until(cluster: &Arc<Cluster>, condition: fn(&Cluster) -> bool) {
 
 /// Whether this node has fetched all that some peer had, and is not behind again.
 fn has_logs(cluster: &Cluster) -> bool {
-    let view = &cluster.view;
+    let view = &cluster.context.view;
     if !view.has_caught_up() || view.replica().is_catching_up() {
         return false;
     }
@@ -134,23 +134,24 @@ fn has_logs(cluster: &Cluster) -> bool {
 
 /// Whether this node also has its keys and may write its own log, which at first waits for any parts that peers have.
 fn is_fully_synced(cluster: &Cluster) -> bool {
-    cluster.view.is_writable() && cluster.view.is_in_sync_with_a_peer() && has_all_keys(cluster)
+    let view = &cluster.context.view;
+    view.is_writable() && view.is_in_sync_with_a_peer() && has_all_keys(cluster)
 }
 
 /// Writes this node's membership certificate to its log, and sends it. Members serve it nothing until they have that.
 async fn introduce(cluster: &Cluster) {
-    let records = &cluster.parts.member_records;
-    records.blocking(MemberRecords::introduce).await;
-    flush(&records.writer, &cluster.context).await;
+    let member = &cluster.member;
+    member.blocking(|member| member.records.introduce()).await;
+    flush(&cluster.context).await;
 }
 
 /// Whether no more keys are expected. A private cache's name is unknown until its key arrives, so this waits while the
 /// node's rights (`scopes`) could match an undecrypted cache. A CI job needs only the caches in `only_caches`.
 fn has_all_keys(cluster: &Cluster) -> bool {
-    let Some(certificate) = cluster.members.effective_certificate() else {
+    let Some(certificate) = cluster.context.members.effective_certificate() else {
         return true;
     };
-    let directory = cluster.view.directory();
+    let directory = cluster.context.view.directory();
     let is_known = |name| directory.cache_by_name(name).is_some();
     let only_caches = cluster.only_caches.get();
     let has_only_caches = only_caches.is_some_and(|names| names.iter().all(is_known));

@@ -6,19 +6,19 @@
 use attic_p2p::ids::ClusterId;
 
 use crate::api::failure::Failure;
+use crate::cluster::context::ClusterContext;
 use crate::cluster::files::ClusterFiles;
 use crate::local_node::LocalNode;
-use crate::service::cluster::Cluster;
 use crate::sys::clock::unix_now;
 
 /// Returns the Unix time until which this node, which is leaving, may return under its id.
-pub(super) fn id_kept_until(cluster: &Cluster) -> u64 {
-    let me = cluster.context.me;
+pub(super) fn id_kept_until(context: &ClusterContext) -> u64 {
+    let me = context.me;
     // The members refuse a revoked id, and `join` then takes one that inherits no tokens.
-    let is_revoked = cluster.members.own_revocation().is_some();
-    let is_keyless = cluster.is_keyless(me);
-    let has_configured_a_cache = !cluster.view.caches_created_by(me).is_empty();
-    let directory = cluster.view.directory();
+    let is_revoked = context.members.own_revocation().is_some();
+    let is_keyless = context.is_keyless(me);
+    let has_configured_a_cache = !context.view.caches_created_by(me).is_empty();
+    let directory = context.view.directory();
     let log_stays =
         has_configured_a_cache || directory.was_ever_keeper(me) || directory.rights(me).is_some();
     if log_stays || is_revoked {

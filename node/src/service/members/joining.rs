@@ -14,6 +14,7 @@ use tokio_util::sync::CancellationToken;
 use crate::api::ErrorKind;
 use crate::api::cluster::{JoinReply, JoinRequest, JoinedCache};
 use crate::api::failure::Failure;
+use crate::cluster::context::ClusterContext;
 use crate::cluster::files::ClusterFiles;
 use crate::cluster::membership::join::{
     AdmissionGrant, JoinError, LISTEN_FOR, await_admission, request_admission,
@@ -55,7 +56,7 @@ pub(crate) async fn join(
         cluster: cluster.id,
         name: cluster.name.clone(),
         admitted_by,
-        caches: joined_caches(services, &cluster),
+        caches: joined_caches(services, &cluster.context),
         renamed,
         dropped,
         new_identity,
@@ -217,8 +218,8 @@ async fn get_admitted(
     await_admission(identity, &files, ticket, &wait.listen, &wait.ended).await
 }
 
-fn joined_caches(services: &Services, cluster: &Cluster) -> Vec<JoinedCache> {
-    let known = cluster.view.caches();
+fn joined_caches(services: &Services, context: &ClusterContext) -> Vec<JoinedCache> {
+    let known = context.view.caches();
     let snapshot = services.local.caches.snapshot();
     let shared = snapshot.values().filter(|cache| {
         let id = cache.settings.shared_as;

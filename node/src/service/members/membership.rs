@@ -16,12 +16,12 @@ use crate::api::cluster::{ClusterInitReply, LeaveReply, LeaveRequest, RevokeRepl
 use crate::api::failure::Failure;
 use crate::caches::Cache;
 use crate::cluster::caches::steps::ApplyStep;
+use crate::cluster::context::ClusterContext;
 use crate::cluster::error::ClusterStartError;
 use crate::cluster::files::{ClusterFiles, Credentials};
 use crate::cluster::log_writer::HasLogWriter;
 use crate::cluster::membership::members::founder;
 use crate::cluster::network::names::host_name;
-use crate::cluster::paths::attachments::AttachmentTracker;
 use crate::cluster::paths::flush::announce_departure;
 use crate::cluster::paths::retention::pins::backdate_pins;
 use crate::cluster::replica::change_error::{LogChangeError, log_failure};
@@ -67,18 +67,17 @@ pub(crate) async fn leave(
     let _membership = services.membership.lock().await;
     let cluster = services.require_cluster()?;
     // A joining node that may not write its log yet has announced no path, so it skips the handover, which would wait.
-    if cluster.is_joining() && !cluster.view.is_writable() {
+    if cluster.is_joining() && !cluster.context.view.is_writable() {
         if !request.hand_over_only {
             detach(services, cluster).await?;
         }
         return Ok(LeaveReply::default());
     }
-    check_cluster_key(&cluster, request).await?;
-    let parts = &cluster.parts;
-    let promises = Arc::clone(&parts.promises);
+    check_cluster_key(&cluster.context, request).await?;
+    let member = Arc::clone(&cluster.member);
     // While this lock is held, the node makes no promises, so two members that leave cannot hand paths to each other.
-    let _leaving = promises.leaving.write().await;
-    let handed_over = hand_over_all(&cluster.promiser, &parts.announcer, &cluster.exchange).await?;
+    let _leaving = member.promises.leaving.write().await;
+    let handed_over = hand_over_all(&member, &cluster.promiser).await?;
     let take_no_copies = match handed_over.left {
         0 => Vec::new(),
         _ => members_taking_no_copies(&cluster),
@@ -88,10 +87,10 @@ pub(crate) async fn leave(
     }
     // Uploaded attachments are linked to their paths and handed over too. `untaken` are those that no member accepted.
     attach_uploads(&services.jobs).await?;
-    let tracker = &parts.attachments;
-    let attached = tracker.blocking(AttachmentTracker::paths_with_attachments);
+    let attached = member.blocking(|member| member.attachments.paths_with_attachments());
     let attached = attached.await?;
-    let untaken = hand_over_attachments(&cluster.copier, attached, &cluster.exchange).await?;
+    let untaken =
+        hand_over_attachments(&cluster.copier, attached, &cluster.context.exchange).await?;
     let logs = untaken.iter().filter(|key| key.starts_with(LOGS)).count();
     let reply = LeaveReply {
         unheard: !request.hand_over_only
@@ -107,24 +106,23 @@ pub(crate) async fn leave(
         return Ok(reply);
     }
     // The other administrators may have left during the handover.
-    check_cluster_key(&cluster, request).await?;
-    if cluster.members.cluster_key().is_some() && !is_id_shared(&cluster).await {
+    check_cluster_key(&cluster.context, request).await?;
+    if cluster.context.members.cluster_key().is_some() && !is_id_shared(&cluster).await {
         admins::step_down(&cluster).await?;
     }
     // Announce all the latest reads, unfiltered. Otherwise paths that only this node has used would expire.
-    let retention = &parts.retention;
-    let reads = retention.blocking(|retention| retention.announce_touches(|_, _| true));
+    let reads = member.blocking(|member| member.retention.announce_touches(|_, _| true));
     log_failure(reads.await);
     detach(services, cluster).await?;
     Ok(reply)
 }
 
 /// Refuses a request that might delete the last copy of the cluster key, unless it asks for that.
-async fn check_cluster_key(cluster: &Cluster, request: LeaveRequest) -> Result<(), Failure> {
+async fn check_cluster_key(context: &ClusterContext, request: LeaveRequest) -> Result<(), Failure> {
     if request.hand_over_only
         || request.delete_cluster_key
-        || cluster.members.cluster_key().is_none()
-        || has_other_admin_with_key(&cluster.context).await
+        || context.members.cluster_key().is_none()
+        || has_other_admin_with_key(context).await
     {
         return Ok(());
     }
@@ -135,7 +133,7 @@ async fn check_cluster_key(cluster: &Cluster, request: LeaveRequest) -> Result<(
 
 /// Whether other members would miss this node's paths. Those that refuse a revoked node or a clone cannot take any.
 async fn is_relied_on(cluster: &Cluster) -> bool {
-    !cluster.view.is_only_member() && !is_shut_out(cluster) && !is_id_shared(cluster).await
+    !cluster.context.view.is_only_member() && !is_shut_out(cluster) && !is_id_shared(cluster).await
 }
 
 fn would_lose_paths(count: u64, take_no_copies: &[String]) -> Failure {
@@ -151,16 +149,18 @@ fn would_lose_paths(count: u64, take_no_copies: &[String]) -> Failure {
 /// Names the connected members, except CI jobs, that keep only their own paths. They explain an incomplete handover.
 fn members_taking_no_copies(cluster: &Cluster) -> Vec<String> {
     let mut members = cluster.context.connected();
-    members.retain(|node| {
-        cluster.view.copy_policy(*node) == CopyPolicy::Own && !cluster.view.is_temporary(*node)
-    });
-    members.iter().map(|node| cluster.name_of(*node)).collect()
+    let view = &cluster.context.view;
+    members.retain(|node| view.copy_policy(*node) == CopyPolicy::Own && !view.is_temporary(*node));
+    members
+        .iter()
+        .map(|node| cluster.member.name_of(*node))
+        .collect()
 }
 
 /// Ends the membership, and makes the shared caches local. Only those whose owner key (`owner_seed`) this node has keep
 /// their signing key, since the others belong to the cluster. The caller holds the membership lock.
 pub(crate) async fn detach(services: &Arc<Services>, cluster: Arc<Cluster>) -> Result<(), Failure> {
-    let announcer = Arc::clone(&cluster.parts.announcer);
+    let announcer = Arc::clone(&cluster.member.announcer);
     // Quarantines must outlast the membership. This may fail: leaving must work on a full disk.
     if let Err(error) = blocking(move || announcer.save_quarantines()).await {
         tracing::warn!(
@@ -170,17 +170,17 @@ pub(crate) async fn detach(services: &Arc<Services>, cluster: Arc<Cluster>) -> R
     }
     let is_id_shared = is_id_shared(&cluster).await;
     if !is_id_shared {
-        announce_departure(&cluster.parts.member_records, &cluster.context).await;
+        announce_departure(&cluster.context, &cluster.member.records).await;
     }
     services.set_cluster(None);
     cluster.stop().await;
-    cluster.parts.writer.drain().await;
+    cluster.context.log.drain().await;
     let local = Arc::clone(&services.local);
     let done = try_blocking(move || {
         let files = ClusterFiles::new(&local.data);
         let caches = &local.caches;
         files.save_owned_keys(cluster.id)?;
-        files.keep_id_until(cluster.id, id_kept_until(&cluster))?;
+        files.keep_id_until(cluster.id, id_kept_until(&cluster.context))?;
         for cache in caches.snapshot().values() {
             let Some(id) = cache.settings.shared_as else {
                 continue;
@@ -209,9 +209,9 @@ pub(crate) async fn detach(services: &Arc<Services>, cluster: Arc<Cluster>) -> R
 /// cluster has forgotten the id as a CI job that ended, or a clone was detected. This node then takes a new id when it
 /// leaves, and gives up neither membership nor rights, since the other machine would lose them too.
 async fn is_id_shared(cluster: &Cluster) -> bool {
-    let clones = Arc::clone(&cluster.members.clones);
-    cluster.view.has_forked(cluster.context.me)
-        || cluster.view.is_forgotten(cluster.context.me)
+    let clones = Arc::clone(&cluster.context.members.clones);
+    cluster.context.view.has_forked(cluster.context.me)
+        || cluster.context.view.is_forgotten(cluster.context.me)
         || blocking(move || clones.has_clone_run()).await
 }
 
@@ -225,22 +225,23 @@ pub(crate) async fn revoke(services: &Arc<Services>, node: &str) -> Result<Revok
         let message = "this is the node itself: use `attic-node leave`";
         return Err(Failure::new(ErrorKind::BadRequest, message));
     }
-    if cluster.view.member(node).is_none() && !cluster.view.has_forked(node) {
+    if cluster.context.view.member(node).is_none() && !cluster.context.view.has_forked(node) {
         let message = "no member of the cluster has this id";
         return Err(Failure::new(ErrorKind::NoSuchPeer, message));
     }
     admins::require_admin(&cluster)?;
-    let has_journal = cluster.view.has_bucket() && cluster.view.is_keeper(node);
+    let has_journal = cluster.context.view.has_bucket() && cluster.context.view.is_keeper(node);
     if has_journal {
         // The bucket dates entries in whole seconds, and all that exist now must be older than the revocation.
         sleep(Duration::from_millis(1000 - unix_now_millis() % 1000)).await;
     }
     let revocation = cluster
+        .context
         .members
         .sign_revocation(RevocationSubject::Node(node))?;
-    let was_admin = cluster.members.view().is_admin(&node);
-    let its_cert = cluster.view.directory().member(node).cloned();
-    let members = Arc::clone(&cluster.members);
+    let was_admin = cluster.context.members.view().is_admin(&node);
+    let its_cert = cluster.context.view.directory().member(node).cloned();
+    let members = Arc::clone(&cluster.context.members);
     let local_copy = revocation.clone();
     // The revocation proceeds even if the tickets cannot be withdrawn.
     let withdrawn = blocking(move || {
@@ -248,10 +249,11 @@ pub(crate) async fn revoke(services: &Arc<Services>, node: &str) -> Result<Revok
         members.withdraw_tickets_of_revoked()
     });
     let withdrawn = withdrawn.await;
-    let announced = cluster.parts.applier.blocking(move |applier| {
-        let commit = applier.writer().append(vec![Record::Revoke(revocation)]);
+    let announced = cluster.member.blocking(move |member| {
+        let commit = member.context.log.append(vec![Record::Revoke(revocation)]);
         // This grants the others new read keys for private caches, so the revoked node cannot decrypt later pushes.
-        applier.run_steps(&[ApplyStep::Grants]).map(|()| commit)
+        let granted = member.applier.run_steps(&[ApplyStep::Grants]);
+        granted.map(|()| commit)
     });
     let commit = announced.await?;
     cluster.context.ban_revoked(node).await;
@@ -261,15 +263,19 @@ pub(crate) async fn revoke(services: &Arc<Services>, node: &str) -> Result<Revok
         cache.map_or(name, |cache| cache.name.clone())
     };
     // Nobody can change the revoked node's caches any more, unless their owner key is in escrow.
-    let mut orphaned = cluster.view.caches_created_by(node);
-    orphaned.retain(|(id, _)| cluster.view.directory().escrows(*id).is_empty());
+    let mut orphaned = cluster.context.view.caches_created_by(node);
+    orphaned.retain(|(id, _)| cluster.context.view.directory().escrows(*id).is_empty());
     // A signing key must be rotated if the node was entitled to it, or was granted one of any generation (0 or later).
-    let mut exposed_caches = cluster.view.caches();
+    let mut exposed_caches = cluster.context.view.caches();
     exposed_caches.retain(|(id, _, config)| {
         let was_entitled = its_cert
             .as_ref()
             .is_some_and(|certificate| certificate.scopes.may_sign(&config.genesis.name));
-        (was_entitled || cluster.view.has_grant(*id, node, CacheRight::Sign, 0))
+        (was_entitled
+            || cluster
+                .context
+                .view
+                .has_grant(*id, node, CacheRight::Sign, 0))
             && orphaned.iter().all(|(other, _)| other != id)
     });
     // An open ticket admits any number of nodes, so the revoked machine could use it to join again under another id.
@@ -280,20 +286,19 @@ pub(crate) async fn revoke(services: &Arc<Services>, node: &str) -> Result<Revok
     // The reply also tells whether the revocation has yet to reach any member, and which paths now have no copy left.
     let unheard = cluster.is_log_undelivered().await;
     if has_journal && cluster.context.is_keeper() {
-        admins::wait_until(&cluster, || {
-            ready(cluster.view.unread_journals().is_empty())
+        admins::wait_until(&cluster.context, || {
+            ready(cluster.context.view.unread_journals().is_empty())
         })
         .await;
     }
-    let promises = &cluster.parts.promises;
-    let without_copy = promises.blocking(|promises| {
-        count_lost(promises);
-        lost_paths(promises)
+    let without_copy = cluster.member.blocking(|member| {
+        count_lost(member);
+        lost_paths(member)
     });
     Ok(RevokeReply {
         unheard,
         without_copy: without_copy.await,
-        lacks_keeper: cluster.view.lacks_keeper(),
+        lacks_keeper: cluster.context.view.lacks_keeper(),
         tickets_withdrawn: withdrawn.map_err(Failure::internal)?,
         caches: orphaned
             .into_iter()
@@ -350,7 +355,7 @@ pub(crate) async fn found_cluster(
     let done = services.blocking(move |services| {
         for cache in services.local.caches.snapshot().values() {
             if should_share(cache) && cache.settings.shared_as.is_none() {
-                shared.parts.configs.share(cache)?;
+                shared.member.configs.share(cache)?;
             }
         }
         Ok(())
@@ -404,10 +409,10 @@ async fn launch(
         Cluster::start(jobs, resolver, checker, credentials, start_reason).await?;
     let cluster = Arc::new(cluster);
     let reactor = react(Arc::clone(services), Arc::clone(&cluster), events);
-    cluster.tasks.spawn_once("reactor", reactor);
+    cluster.context.tasks.spawn_once("reactor", reactor);
     if cluster.is_joining() {
         let work = first_sync::run(Arc::clone(services), Arc::clone(&cluster));
-        cluster.tasks.spawn_once("first sync", work);
+        cluster.context.tasks.spawn_once("first sync", work);
     }
     Ok(cluster)
 }

@@ -85,13 +85,13 @@ pub(crate) async fn rebuild(
     let cluster = start(services, credentials, StartReason::Rebuilt).await?;
     // Creates the cluster's caches on this node. A local cache with the name of one of them is renamed or dropped.
     let CacheNameChanges { renamed, dropped } = adopt_caches(services, &cluster).await?;
-    if let Some(shared) = cluster.bucket() {
+    if let Some(shared) = &cluster.context.bucket {
         let indexed = shared.index_all_packs().await;
         indexed.map_err(|error| bucket_failure(&error))?;
     }
     let rebuilt = Arc::clone(&cluster);
     let caches = services.blocking(move |services| {
-        rebuilt.paths().provenance.trust_written(written);
+        rebuilt.member.provenance.trust_written(written);
         rebuilt_caches(services, &rebuilt)
     });
     let caches = caches.await;
@@ -101,7 +101,7 @@ pub(crate) async fn rebuild(
         logs: restored.logs as u64,
         refused: restored.refused as u64 + damaged,
         left_out: restored.after_gap as u64,
-        unopened: cluster.view.count_unopened_caches(),
+        unopened: cluster.context.view.count_unopened_caches(),
         renamed,
         dropped,
         caches,
@@ -226,13 +226,14 @@ fn revocation_times<'a>(
 /// Describes each restored cache. A path is `lost` if the logs have its record, but the bucket does not have its NAR.
 fn rebuilt_caches(services: &Services, cluster: &Cluster) -> Vec<RebuiltCache> {
     let mut rebuilt = Vec::new();
+    let view = &cluster.context.view;
     for cache in services.local.caches.snapshot().values() {
         let Some(id) = cache.settings.shared_as else {
             continue;
         };
         let mut paths = 0;
         let mut lost = 0;
-        cluster.view.each_path(id, |record| match cluster.bucket() {
+        view.each_path(id, |record| match &cluster.context.bucket {
             Some(bucket) if bucket.has(&record.manifest) => paths += 1,
             _ => lost += 1,
         });

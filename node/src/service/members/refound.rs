@@ -28,7 +28,7 @@ pub(crate) async fn refound(
     let old = services.require_cluster()?;
     require_admin(&old)?;
     let may_miss_paths = old.context.is_keeper() || old.context.is_bucket_out_of_reach();
-    if may_miss_paths && !old.view.unread_journals().is_empty() && !request.force {
+    if may_miss_paths && !old.context.view.unread_journals().is_empty() && !request.force {
         let message = "the cluster's bucket may have paths that this node does not know of, and nothing was changed: \
             give it `[s3]`, wait until it has read the bucket, and repeat any quarantine; or give them up with --force";
         return Err(Failure::new(ErrorKind::Conflict, message));
@@ -46,8 +46,8 @@ pub(crate) async fn refound(
     // The pins are copied to the store, as the cluster's logs are about to be deleted.
     let pins = shared.iter().map(|cache| ApplyStep::Pins(cache.id));
     let pins: Vec<ApplyStep> = pins.collect();
-    let applier = &old.parts.applier;
-    let copied = applier.blocking(move |applier| applier.run_steps(&pins));
+    let member = &old.member;
+    let copied = member.blocking(move |member| member.applier.run_steps(&pins));
     copied.await?;
     drop(step);
     let _step = services.progress.begin("Signing all paths");
@@ -79,16 +79,15 @@ async fn fetch_paths(cluster: &Cluster) -> (u64, u64) {
     let mut stored = 0;
     let mut lost = 0;
     for cache in cluster.context.local.caches.shared() {
-        let listed = cluster.parts.configs.blocking(move |configs| {
-            configs
-                .view
-                .hashes(cache.id)
-                .filter(|hash| configs.view.path(cache.id, hash).is_some())
+        let listed = cluster.context.blocking(move |context| {
+            let view = &context.view;
+            view.hashes(cache.id)
+                .filter(|hash| view.path(cache.id, hash).is_some())
                 .collect::<Vec<_>>()
         });
         let hashes = listed.await;
         let count = hashes.len() as u64;
-        let here = fetch_all(cluster.paths(), &cache, hashes).await.len() as u64;
+        let here = fetch_all(cluster, &cache, hashes).await.len() as u64;
         stored += here;
         lost = lost + count - here;
     }

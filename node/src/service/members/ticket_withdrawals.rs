@@ -13,6 +13,7 @@ use attic_p2p::record::Record;
 use crate::api::ErrorKind;
 use crate::api::failure::Failure;
 use crate::api::tickets::{TicketRevoke, TicketRevokeReply, TicketView, UnawareMember};
+use crate::cluster::context::ClusterContext;
 use crate::cluster::membership::members::now;
 use crate::cluster::paths::flush::deliver_log;
 use crate::service::cluster::Cluster;
@@ -24,12 +25,12 @@ use crate::sys::task::blocking;
 /// The tickets that have not expired or been used up: those that this node has printed, and the open
 /// ones with which a node has joined. Blocks on the disk.
 pub(crate) fn list(cluster: &Cluster) -> Result<Vec<TicketView>, Failure> {
-    let mut open = cluster.members.files.open_tickets()?;
-    cluster.view.with_directory(|directory| {
+    let mut open = cluster.context.members.files.open_tickets()?;
+    cluster.context.view.with_directory(|directory| {
         let used = directory.members().filter_map(Certificate::open_ticket);
         open.extend(used.map(|ticket| (ticket.key, InviteTerms::from_delegation(ticket))));
     });
-    let membership = cluster.members.view();
+    let membership = cluster.context.members.view();
     let view = |id, terms: &InviteTerms, uses_left| TicketView {
         id,
         uses_left,
@@ -42,7 +43,7 @@ pub(crate) fn list(cluster: &Cluster) -> Result<Vec<TicketView>, Failure> {
     };
     let open = open.iter().map(|(id, terms)| view(*id, terms, None));
     let mut tickets: Vec<TicketView> = open.collect();
-    for invite in cluster.members.counted_tickets() {
+    for invite in cluster.context.members.counted_tickets() {
         tickets.push(view(invite.key(), invite.terms(), Some(invite.uses_left())));
     }
     tickets.retain(|ticket| now().0 <= ticket.expires && ticket.uses_left != Some(0));
@@ -72,35 +73,35 @@ pub(crate) async fn withdraw(
 ) -> Result<TicketRevokeReply, Failure> {
     require_admin(&cluster)?;
     let (id, is_open) = find(&cluster, which).await?;
-    let members = Arc::clone(&cluster.members);
+    let members = Arc::clone(&cluster.context.members);
     // If this node has printed the counted ticket, no other member redeems it, so none needs to be told.
     if blocking(move || members.withdraw_counted_ticket(id)).await? {
         let unheeding = Vec::new();
         return Ok(TicketRevokeReply { id, unheeding });
     }
-    log_withdrawal(&cluster, id).await?;
+    log_withdrawal(&cluster.context, id).await?;
     // Any member can admit a node with an open ticket, so all of them must learn of the withdrawal.
     let admitting = if is_open {
-        let members = cluster.view.members();
+        let members = cluster.context.view.members();
         members.iter().map(|member| member.node).collect()
     } else {
-        cluster.view.admins().into_iter().collect()
+        cluster.context.view.admins().into_iter().collect()
     };
     let unheeding = find_unaware(&cluster, admitting).await;
     Ok(TicketRevokeReply { id, unheeding })
 }
 
 /// Applies the withdrawal here, and writes it to this node's log, from which the other members learn it.
-async fn log_withdrawal(cluster: &Cluster, ticket: NodeId) -> Result<(), Failure> {
+async fn log_withdrawal(context: &ClusterContext, ticket: NodeId) -> Result<(), Failure> {
     let subject = RevocationSubject::withdrawal(ticket);
-    let known = cluster.members.view().revocations.signed(subject).cloned();
+    let known = context.members.view().revocations.signed(subject).cloned();
     let withdrawal = match known {
         Some(withdrawal) => withdrawal,
-        None => cluster.members.sign_revocation(subject)?,
+        None => context.members.sign_revocation(subject)?,
     };
-    cluster.members.add_revocation(&withdrawal);
-    let writer = Arc::clone(&cluster.parts.writer);
-    let commit = blocking(move || writer.append(vec![Record::Revoke(withdrawal)])).await;
+    context.members.add_revocation(&withdrawal);
+    let log = Arc::clone(&context.log);
+    let commit = blocking(move || log.append(vec![Record::Revoke(withdrawal)])).await;
     commit.wait_async().await?;
     Ok(())
 }
@@ -112,12 +113,12 @@ async fn find_unaware(cluster: &Cluster, mut admitting: BTreeSet<NodeId>) -> Vec
         .iter()
         .partition(|node| cluster.context.is_connected(node));
     // A disconnected CI job's node never comes back, so it is left out.
-    away.retain(|node| !cluster.view.is_temporary(*node));
+    away.retain(|node| !cluster.context.view.is_temporary(*node));
     away.extend(deliver_log(&cluster.context, connected).await);
     away.into_iter()
         .map(|node| UnawareMember {
             node,
-            name: cluster.names.label(&node, None).name,
+            name: cluster.member.names.label(&node, None).name,
             too_old: false,
         })
         .collect()

@@ -17,11 +17,11 @@ use crate::api::ErrorKind;
 use crate::api::admins::TicketRedeemReply;
 use crate::api::cluster::{InviteReply, InviteRequest};
 use crate::api::failure::Failure;
+use crate::cluster::context::ClusterContext;
 use crate::cluster::membership::members::now;
 use crate::cluster::network::addresses::{AddressScope, own_addresses, ticket_addresses};
 use crate::cluster::network::query::SecretText;
 use crate::cluster::network::request::RedeemTicket;
-use crate::service::cluster::Cluster;
 use crate::service::errors::ticket_failure;
 use crate::service::members::admins::{parse_scopes, public_names, require_admin, wait_until};
 use crate::service::members::first_sync;
@@ -57,20 +57,20 @@ pub(crate) async fn invite(
 
     let terms = InviteTerms {
         role: request.role.into(),
-        scopes: scopes.with_public_names(public_names(&cluster)),
+        scopes: scopes.with_public_names(public_names(&cluster.context)),
         not_after: now().plus(Duration::from_secs(request.expires_seconds).min(TICKET_AGE_MAX)),
     };
-    wait_for_addresses(&cluster, services.local.config.cluster.listen).await;
+    wait_for_addresses(&cluster.context, services.local.config.cluster.listen).await;
     // Only this node redeems a ticket with limited `uses`. Any member redeems the others, so they name members too.
     let own = own_addresses(&cluster.context).into_iter();
     let mut addresses: Vec<_> = match request.uses {
         Some(_) => own.map(|address| (cluster.context.me, address)).collect(),
         None => {
-            wait_for_introductions(&cluster).await;
-            ticket_addresses(&cluster.context, &cluster.addresses)
+            wait_for_introductions(&cluster.context).await;
+            ticket_addresses(&cluster.context, &cluster.member.addresses)
         }
     };
-    if let Some(named) = public_address(services, &cluster) {
+    if let Some(named) = public_address(services, &cluster.context) {
         // This address does not come first, because the name may belong to a proxy on another machine.
         addresses.insert(addresses.len().min(1), (cluster.context.me, named));
     }
@@ -78,7 +78,12 @@ pub(crate) async fn invite(
         .iter()
         .filter_map(|(node, address)| NodeAddress::new(&address.to_string(), *node).ok())
         .collect();
-    let ticket = blocking(move || cluster.members.issue_ticket(terms, request.uses, addresses));
+    let ticket = blocking(move || {
+        cluster
+            .context
+            .members
+            .issue_ticket(terms, request.uses, addresses)
+    });
     let ticket = ticket.await?.to_text();
     Ok(InviteReply { ticket })
 }
@@ -96,7 +101,7 @@ pub(crate) async fn redeem(
     }
     let changes = first_sync::require(services, &cluster).await?;
     let mut terms = ticket.terms();
-    if cluster.is_keyless(cluster.context.me) {
+    if cluster.context.is_keyless(cluster.context.me) {
         terms.scopes = terms.scopes.keyless().map_err(Failure::bad_request)?;
     }
     let mut reply = TicketRedeemReply {
@@ -105,16 +110,16 @@ pub(crate) async fn redeem(
         ..TicketRedeemReply::default()
     };
     let is_in_force = || {
-        let current = cluster.members.effective_certificate();
+        let current = cluster.context.members.effective_certificate();
         current.is_some_and(|current| current.role == terms.role && current.scopes == terms.scopes)
     };
     // An administrator has all rights already. Otherwise, the administrators are tried until one knows the ticket.
-    if cluster.members.is_admin() || is_in_force() {
+    if cluster.context.members.is_admin() || is_in_force() {
         return Ok(reply);
     }
     let context = &cluster.context;
     let mut why = None;
-    for admin in context.connected_first(cluster.view.admins()) {
+    for admin in context.connected_first(cluster.context.view.admins()) {
         let request = RedeemTicket(SecretText(ticket.to_text()));
         // `Ok(false)` means that the ticket was used before, or that it may not replace rights that were set since.
         match context.call(admin, request).await {
@@ -126,8 +131,9 @@ pub(crate) async fn redeem(
         break;
     }
     if reply.changed {
-        let has_arrived = || is_in_force() && !cluster.view.has_pending_rights(cluster.context.me);
-        wait_until(&cluster, || async { has_arrived() }).await;
+        let has_arrived =
+            || is_in_force() && !cluster.context.view.has_pending_rights(cluster.context.me);
+        wait_until(&cluster.context, || async { has_arrived() }).await;
     } else {
         let no_admin = "no connected administrator takes the ticket";
         reply.ignored_because = why.or(Some(no_admin.to_owned()));
@@ -137,14 +143,14 @@ pub(crate) async fn redeem(
 
 /// Waits until the listen addresses are stable. A newly started network reports them one by one, loopback first, so
 /// a ticket that is made too early names no address that another machine can reach.
-async fn wait_for_addresses(cluster: &Cluster, listen: Option<SocketAddr>) {
+async fn wait_for_addresses(context: &ClusterContext, listen: Option<SocketAddr>) {
     let listens_everywhere = listen.is_some_and(|address| address.ip().is_unspecified());
     let is_enough = |address: &Multiaddr| {
         !listens_everywhere || AddressScope::of(address) == AddressScope::Routed
     };
     let mut before = Vec::new();
     for _ in 0..ADDRESS_TRIES {
-        let addresses = cluster.context.network.listen_addresses();
+        let addresses = context.network.listen_addresses();
         if addresses == before && addresses.iter().any(is_enough) {
             return;
         }
@@ -154,11 +160,11 @@ async fn wait_for_addresses(cluster: &Cluster, listen: Option<SocketAddr>) {
 }
 
 /// Waits for peers that dialed in to report their listen addresses. Until then, only the connection's own is known.
-async fn wait_for_introductions(cluster: &Cluster) {
+async fn wait_for_introductions(context: &ClusterContext) {
     let is_introduced =
         |peer: &PeerInfo| peer.direction == NetworkDirection::Outbound || peer.addresses.len() > 1;
     for _ in 0..ADDRESS_TRIES {
-        if cluster.context.network.peers().iter().all(is_introduced) {
+        if context.network.peers().iter().all(is_introduced) {
             return;
         }
         sleep(ADDRESS_PAUSE).await;
@@ -166,13 +172,13 @@ async fn wait_for_introductions(cluster: &Cluster) {
 }
 
 /// The host of `http.public-url`, with the port on which this node awaits members.
-fn public_address(services: &Services, cluster: &Cluster) -> Option<Multiaddr> {
+fn public_address(services: &Services, context: &ClusterContext) -> Option<Multiaddr> {
     let host = match services.local.config.http.public_url.as_ref()?.host()? {
         Host::Domain(name) => format!("/dns/{name}"),
         Host::Ipv4(ip) => format!("/ip4/{ip}"),
         Host::Ipv6(ip) => format!("/ip6/{ip}"),
     };
-    let listening = cluster.context.network.listen_addresses();
+    let listening = context.network.listen_addresses();
     let mut last_parts = listening.iter().filter_map(|address| address.iter().last());
     let port = last_parts.find(|part| part.tag() == "tcp")?;
     format!("{host}{port}").parse().ok()

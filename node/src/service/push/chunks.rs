@@ -207,7 +207,7 @@ pub(super) fn flag_if_full(
 /// Explains why this node cannot evict its paths, which first needs the bucket or another member to keep them.
 pub(super) fn why_full(services: &Services, cache: &CacheName) -> Option<String> {
     let cluster = services.cluster.get()?;
-    let promises = &cluster.parts.promises;
+    let promises = &cluster.member.promises;
     if promises.bucket_copies.is_bucket_unreachable() {
         return Some(
             "the bucket does not answer, so the paths that it has cannot make room".to_owned(),

@@ -43,7 +43,7 @@ pub(crate) fn find_all(
     // The queue is counted only once, although every cache passes for its target while that is unknown.
     let mut queued = Some(Vec::from_iter(queue));
     for cache in services.local.caches.shared() {
-        let copies = SoleCopyFinder::for_own_builds(&cluster.parts.promises, cache);
+        let copies = SoleCopyFinder::for_own_builds(&cluster.context, cache);
         if !copies.is_replicated() {
             continue;
         }
@@ -68,7 +68,7 @@ pub(crate) fn find_for_path(
 ) -> Option<SoleCopyFindings> {
     let queue = read_queue(services);
     let (cache, cluster) = services.as_shared(cache)?;
-    let copies = SoleCopyFinder::new(&cluster.parts.promises, cache);
+    let copies = SoleCopyFinder::new(&cluster.context, cache);
     if !copies.is_replicated() {
         return None;
     }
@@ -103,10 +103,10 @@ pub(crate) fn find_awaited(
         .as_shared(cache)
         .ok_or_else(|| impossible(&format!("cache {name} is not shared with the cluster")))?;
     let copies = match hashes {
-        Some(_) => SoleCopyFinder::new(&cluster.parts.promises, cache),
-        None => SoleCopyFinder::for_own_builds(&cluster.parts.promises, cache),
+        Some(_) => SoleCopyFinder::new(&cluster.context, cache),
+        None => SoleCopyFinder::for_own_builds(&cluster.context, cache),
     };
-    if copies.members.copy_recipients().next().is_none() && !cluster.view.has_bucket() {
+    if copies.members.copy_recipients().next().is_none() && !cluster.context.view.has_bucket() {
         return Err(impossible(&format!(
             "there is no bucket, and no other member takes the paths of {name}; see the members' rights, \
              their `mesh.copies`, and `mesh.replicas`"
@@ -143,7 +143,7 @@ pub(crate) fn find_unreplicated(
         return found;
     };
     let has_signing_key = cache.secret.is_some();
-    let copies = SoleCopyFinder::new(&cluster.parts.promises, cache);
+    let copies = SoleCopyFinder::new(&cluster.context, cache);
     if !copies.is_replicated() {
         return found;
     }
@@ -235,11 +235,11 @@ impl<'a> UnreplicatedCounter<'a> {
     fn add_pushed(&mut self) {
         let id = self.copies.cache.id;
         let context = &self.cluster.context;
-        let announcer = &self.cluster.parts.announcer;
+        let announcer = &self.cluster.member.announcer;
         let pending = announcer.pending_paths().into_iter();
         let pending = pending.filter(|(cache, _)| *cache == id);
         let mut hashes: Vec<_> = pending.map(|(_, hash)| hash).collect();
-        let promises = &self.cluster.parts.promises;
+        let promises = &self.cluster.member.promises;
         let servers = self.copies.members.servers();
         let last_scan = promises.shortage.uncopied(id, servers);
         hashes.extend(last_scan.listed);
@@ -284,7 +284,7 @@ impl<'a> UnreplicatedCounter<'a> {
 
     /// Counts the `hashes` that only this node has, plus `estimated` other such paths.
     fn add_only_here(&mut self, hashes: &[StorePathHash], estimated: u64) {
-        let announcer = &self.cluster.parts.announcer;
+        let announcer = &self.cluster.member.announcer;
         let sample = self.copies.sample_only_here(hashes);
         let reason = self.why_not_copied();
         let mut bytes = 0;
@@ -379,12 +379,12 @@ impl<'a> UnreplicatedCounter<'a> {
         let view = &context.view;
         // While a keeper is available, it copies the paths to the bucket.
         let writes_bucket = context.is_keeper()
-            && view
+            && context
                 .bucket
-                .get()
+                .as_ref()
                 .is_some_and(|bucket| bucket.is_reachable());
         let keepers = view.other_keepers_with_bucket();
-        let stuck = self.cluster.parts.promises.shortage.missing().stuck;
+        let stuck = self.cluster.member.promises.shortage.missing().stuck;
         // `stuck` describes the paths that got too few copies at the last attempt. If each that has only one copy has
         // it on a server, then `NoRoom` is due to other members, and the server can still take this node's builds.
         let has_server_space =

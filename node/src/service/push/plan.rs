@@ -106,7 +106,7 @@ fn compare_with_cache(push: &Push, plan: &PlanRequest) -> Result<PushPlanReply, 
         && let Some(cluster) = services.cluster.get()
     {
         for path in &paths.with_members {
-            cluster.parts.retention.record_read(cache, path.hash);
+            cluster.member.retention.record_read(cache, path.hash);
         }
     }
     let mut unannounced = hashes(&paths.present);
@@ -171,7 +171,7 @@ fn compare_with_cache(push: &Push, plan: &PlanRequest) -> Result<PushPlanReply, 
         not_on_server: unreplicated.not_on_server,
         logs_stay_local: services
             .as_shared(cache)
-            .is_some_and(|(shared, cluster)| !cluster.parts.writer.may_write(shared.id)),
+            .is_some_and(|(shared, cluster)| !cluster.context.log.may_write(shared.id)),
     })
 }
 
@@ -225,10 +225,10 @@ struct CiJobSkipCheck {
 impl CiJobSkipCheck {
     fn for_cache(services: &Services, cache: &Cache) -> Option<Self> {
         let (shared, cluster) = services.as_shared(cache)?;
-        if !cluster.members.files.is_temporary() {
+        if !cluster.context.is_ci_job {
             return None;
         }
-        let members = cluster.parts.promises.cache_members(shared.id);
+        let members = cluster.context.cache_members(shared.id);
         let mut servers = members.servers().to_vec();
         servers.retain(|node| members.is_available(*node));
         Some(Self {
@@ -243,18 +243,22 @@ impl CiJobSkipCheck {
     /// no other member counts, because a laptop may close before the servers have their copy.
     fn is_fetchable(&self, path: &PlanPath) -> bool {
         let cluster = &self.cluster;
-        let view = &cluster.view;
+        let view = &cluster.context.view;
         let Some(record) = view.path(self.cache, &path.hash) else {
             return false;
         };
         if record.info.nar_hash != path.nar_hash {
             return false;
         }
-        let mut holders = cluster.finder.holders(&path.nar_hash);
+        let mut holders = cluster.member.finder.holders(&path.nar_hash);
         if !self.servers.is_empty() {
             holders.retain(|node| self.servers.contains(node));
         }
-        let has_bucket = cluster.bucket().is_some_and(|bucket| bucket.is_reachable());
+        let has_bucket = cluster
+            .context
+            .bucket
+            .as_ref()
+            .is_some_and(|bucket| bucket.is_reachable());
         holders.into_iter().any(|node| !view.is_temporary(node))
             || (has_bucket && view.is_durable(self.cache, path.hash))
     }
@@ -281,8 +285,9 @@ fn removed_paths(
     for PlanPath { hash, nar_hash, .. } in absent {
         let is_removed_in_cluster = shared.as_ref().is_some_and(|(shared, cluster)| {
             // `push_time` moves the given time past any tombstone, so a result above 0 shows one.
-            let has_tombstone = cluster.view.push_time(shared.id, hash, UnixTime(0)) > UnixTime(0);
-            has_tombstone || is_removed(&cluster.view, shared.id, hash)
+            let has_tombstone =
+                cluster.context.view.push_time(shared.id, hash, UnixTime(0)) > UnixTime(0);
+            has_tombstone || is_removed(&cluster.context.view, shared.id, hash)
         });
         if (is_removed_in_cluster || removed_here.contains(hash))
             && services
@@ -300,7 +305,7 @@ fn published_paths(services: &Services, cache: &Cache, absent: &[&PlanPath]) -> 
     let Some((shared, cluster)) = services.as_shared(cache) else {
         return Vec::new();
     };
-    let directory = cluster.view.directory();
+    let directory = cluster.context.view.directory();
     let is_published = |path: &&&PlanPath| {
         let versions = directory.versions(shared.id, path.hash);
         versions.contains(&NarTag::of(&path.nar_hash))
@@ -312,14 +317,15 @@ fn published_paths(services: &Services, cache: &Cache, absent: &[&PlanPath]) -> 
 fn is_stored_elsewhere(services: &Services, cache: &Cache, hash: &StorePathHash) -> bool {
     services
         .as_shared(cache)
-        .is_some_and(|(shared, cluster)| cluster.view.is_kept_elsewhere(shared.id, hash))
+        .is_some_and(|(shared, cluster)| cluster.context.view.is_kept_elsewhere(shared.id, hash))
 }
 
 /// Whether a path's record is too long to be announced to the cluster, so that only this node serves it.
 pub(crate) fn is_unannounceable(services: &Services, cache: &Cache, hash: &StorePathHash) -> bool {
     let shared = services.as_shared(cache);
-    shared
-        .is_some_and(|(shared, cluster)| cluster.parts.announcer.is_unannounceable(shared.id, hash))
+    shared.is_some_and(|(shared, cluster)| {
+        cluster.member.announcer.is_unannounceable(shared.id, hash)
+    })
 }
 
 /// The most bytes that eviction could make room for, if a missing NAR is larger. It may still fit once compressed.

@@ -46,7 +46,7 @@ pub(crate) async fn find_private(
         let hashes = services.blocking(find).await;
         if !hashes.is_empty() {
             // Just after startup, this waits until the other members have been contacted.
-            cluster.finder.sync.wait().await;
+            cluster.member.finder.sync.wait().await;
             reported = cluster.context.query_private_paths(&hashes).await;
         }
     }
@@ -59,7 +59,7 @@ pub(crate) async fn find_private(
 /// job, which does not know what private caches had earlier. Blocks.
 fn paths_to_query(cluster: &Cluster, paths: &[PathInfo]) -> Vec<StorePathHash> {
     let privacy = cluster.context.local.privacy.now();
-    let needs_history = cluster.members.files.is_temporary() && privacy.has_private_caches();
+    let needs_history = cluster.context.is_ci_job && privacy.has_private_caches();
     if privacy.unknown_cause != Some(UnknownAudienceCause::MissingReadKey) && !needs_history {
         return Vec::new();
     }

@@ -64,7 +64,7 @@ impl<'a> QuarantineCheck<'a> {
             };
             let mut versions = local_versions.remove(&path.hash).unwrap_or_default();
             if let Some((shared, cluster)) = &self.shared {
-                let view = &cluster.view;
+                let view = &cluster.context.view;
                 let logged = view.directory().quarantined_versions(shared.id, path.hash);
                 versions.extend(logged.into_iter().map(|(at, nar)| (at.0, nar)));
             }
@@ -87,8 +87,8 @@ impl<'a> QuarantineCheck<'a> {
         if let Some((shared, cluster)) = &self.shared {
             // A push to this node lifts the quarantine even while the record that announces it is still on its way to
             // the directory. That is checked first, or a record that arrives between the two reads would be missed.
-            let awaits_record = cluster.parts.planner.is_awaiting_record((shared.id, hash));
-            let (view, tag) = (&cluster.view, NarTag::of(nar));
+            let awaits_record = cluster.member.planner.is_awaiting_record((shared.id, hash));
+            let (view, tag) = (&cluster.context.view, NarTag::of(nar));
             let logged = view.directory().quarantine_of_version(shared.id, hash, tag);
             if let Some(at) = logged {
                 // A stored path without such a pending record is the bad one, which the quarantine has yet to delete.

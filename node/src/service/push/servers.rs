@@ -47,6 +47,7 @@ impl SoleCopyFindings {
         let mut versions = Vec::new();
         for (PathVersion { hash, nar }, _) in missing.into_iter().take(QUERIED_PATHS_MAX) {
             let nar = cluster
+                .context
                 .view
                 .read(|directory, log| members.version_to_copy(directory, log, hash, nar));
             versions.push(PathVersion { hash, nar });
@@ -59,7 +60,7 @@ impl SoleCopyFindings {
             frontiers: Vec::new(),
         };
         for &server in members.servers() {
-            let name = cluster.name_of(server);
+            let name = cluster.member.name_of(server);
             if members.is_available(server) {
                 self.queries.push(ServerKeepRequest {
                     context: cluster.context.clone(),

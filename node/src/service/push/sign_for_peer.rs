@@ -23,6 +23,7 @@ use crate::caches::Cache;
 use crate::caches::audience::{Audience, UnknownAudienceCause, decide_audience};
 use crate::caches::publish::PathArrival;
 use crate::caches::signatures::check_required;
+use crate::cluster::context::ClusterContext;
 use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::network::query::{NarPullRequest, PeerQuery, SignReply, SignRequest};
 use crate::cluster::network::request::FetchPathToSign;
@@ -52,7 +53,7 @@ pub(crate) async fn sign_for(
     };
     if let SignReply::Signed(_) = reply {
         // The lookups of distant members do not wait for this node unless it has told them of a push.
-        cluster.finder.notices.notify_watchers().await;
+        cluster.member.finder.notices.notify_watchers().await;
     }
     reply
 }
@@ -66,7 +67,7 @@ fn signing_task(
 ) -> Option<watch::Receiver<SignReply>> {
     let encoded = PeerQuery::Sign(request.clone()).encode();
     let key = (from, *blake3::hash(&encoded).as_bytes());
-    let mut tasks = cluster.signings.tasks();
+    let mut tasks = cluster.member.signings.tasks();
     if let Some(task) = tasks.get(&key) {
         return Some(task.clone());
     }
@@ -78,10 +79,10 @@ fn signing_task(
     drop(tasks);
     let services = Arc::clone(services);
     let running = Arc::clone(cluster);
-    cluster.tasks.spawn(async move {
+    cluster.context.tasks.spawn(async move {
         let working = Arc::clone(&running);
         let work = move || sign(&working, &services, from, &request).unwrap_or_else(|reply| reply);
-        running.signings.run(key, done, work).await;
+        running.member.signings.run(key, done, work).await;
     });
     Some(task)
 }
@@ -96,7 +97,7 @@ fn sign(
     let id = request.cache;
     let local = &services.local;
     let cache = local.caches.find_shared(&id).ok_or(SignReply::NotHere)?;
-    if cache.secret.is_none() || !cluster.view.may_read(from, id) {
+    if cache.secret.is_none() || !cluster.context.view.may_read(from, id) {
         return Err(SignReply::NotHere);
     }
     let caller = services.authenticator.identify(request.token.as_bytes());
@@ -106,19 +107,19 @@ fn sign(
     }
     // Without a token, the member requests the signature by its own right to write the cache.
     let may_push = if request.token.as_bytes().is_empty() {
-        member_rights(from, cluster, id).push
+        member_rights(from, &cluster.context, id).push
     } else {
         matches!(caller, Caller::Token(_)) && services.rights(&caller, cache.name.as_str()).push
     };
     if !may_push {
         return Err(refused(WRONG_TOKEN));
     }
-    let record = read_path_record(cluster, from, request)?;
-    refuse_unseen_quarantine(cluster, &record)?;
+    let record = read_path_record(&cluster.context, from, request)?;
+    refuse_unseen_quarantine(&cluster.context, &record)?;
     let PathRecord { info, pushers, .. } = record;
     check_required(&cache, &info)?;
-    if request.token.as_bytes().is_empty() && cluster.view.is_temporary(from) {
-        refuse_private(cluster, &cache, from, &info)?;
+    if request.token.as_bytes().is_empty() && cluster.context.view.is_temporary(from) {
+        refuse_private(&cluster.context, &cache, from, &info)?;
     }
     let hash = *info.path.hash();
     let mut push = services.push_by_node(from, &caller);
@@ -149,7 +150,7 @@ fn sign(
         let published = publisher.publish_with_pusher(&cache, vec![info], arrival, Some(&push));
         published.into_iter().collect::<Result<(), _>>()?;
     }
-    let record = cluster.parts.announcer.path_record(&cache, &hash)?;
+    let record = cluster.member.announcer.path_record(&cache, &hash)?;
     let removed = || SignReply::Failed("it was removed meanwhile".to_owned());
     let record = record.ok_or_else(removed)?.to_message();
     // The signature may push the record over the length limit.
@@ -159,9 +160,12 @@ fn sign(
 
 /// Refuses a path that was quarantined after the last quarantine that the requester has seen, since publishing it would
 /// lift the new one.
-fn refuse_unseen_quarantine(cluster: &Cluster, record: &PathRecord) -> Result<(), SignReply> {
+fn refuse_unseen_quarantine(
+    context: &ClusterContext,
+    record: &PathRecord,
+) -> Result<(), SignReply> {
     let PathVersion { hash, nar } = PathVersion::of(&record.info);
-    let (view, cache) = (&cluster.view, record.cache);
+    let (view, cache) = (&context.view, record.cache);
     let quarantine = view.directory().quarantine_of_version(cache, hash, nar);
     if quarantine > record.seen_quarantine {
         let why = "the path was quarantined meanwhile";
@@ -173,7 +177,7 @@ fn refuse_unseen_quarantine(cluster: &Cluster, record: &PathRecord) -> Result<()
 /// Keeps a CI job from pushing a private cache's path to a public one unnoticed. The job learns only of caches that
 /// it may read, or whose signature it presents.
 fn refuse_private(
-    cluster: &Cluster,
+    context: &ClusterContext,
     cache: &Cache,
     job: NodeId,
     info: &PathInfo,
@@ -181,7 +185,6 @@ fn refuse_private(
     if !cache.settings.public {
         return Ok(());
     }
-    let context = &cluster.context;
     // `&[]` stands for the keys that the job's Nix trusts. They tell which tenants' caches it uses, and only the job
     // knows them.
     let mut inputs = context.local.privacy.for_client(&[], &[]).inputs(info);
@@ -204,14 +207,13 @@ fn refuse_private(
 
 /// Decodes the path's record. A long one is sent as its 32-byte hash, and this blocks to fetch it.
 fn read_path_record(
-    cluster: &Cluster,
+    context: &ClusterContext,
     from: NodeId,
     request: &SignRequest,
 ) -> Result<PathRecord, SignReply> {
     let record = match request.path[..].try_into() {
         Ok(hash) => {
-            let reply =
-                Handle::current().block_on(cluster.context.call(from, FetchPathToSign(hash)));
+            let reply = Handle::current().block_on(context.call(from, FetchPathToSign(hash)));
             let lost = || SignReply::Failed("the transfer of its references failed".to_owned());
             Some(reply.ok().flatten().ok_or_else(lost)?)
         }
@@ -252,7 +254,7 @@ fn import_nar(
             received: &AtomicU64::new(0),
             time_limit: None,
         };
-        if let Err(why) = cluster.pulls.pull_nar(transfer).await {
+        if let Err(why) = cluster.context.pull_nar(transfer).await {
             tracing::debug!(peer = %from, nar = %pull.nar, why, "the transfer of a NAR to be signed failed");
         }
     });

@@ -73,7 +73,7 @@ impl RemoteSigningJob {
         arrival: PathArrival,
         push: &PushAttribution,
     ) -> Option<Self> {
-        if !needs_signer(caller, &cache, &cluster, infos) {
+        if !needs_signer(caller, &cache, &cluster.context, infos) {
             return None;
         }
         let store = &cluster.context.local.store;
@@ -83,7 +83,7 @@ impl RemoteSigningJob {
         let stored = |info: &PathInfo| Some(store.nar(&info.nar_hash).ok()??.nar_size);
         let nar_bytes: u64 = infos.iter().filter_map(stored).sum();
         Some(Self {
-            token: token_to_show(caller, &cache, &cluster),
+            token: token_to_show(caller, &cache, &cluster.context),
             cluster,
             cache,
             replaces: arrival == PathArrival::Pushed,
@@ -98,14 +98,14 @@ impl RemoteSigningJob {
         let cluster = Arc::clone(&self.cluster);
         let count = infos.len();
         let not_now = |why: &str| vec![Err(PublishError::SignerUnavailable(why.to_owned())); count];
-        let Ok(permit) = Arc::clone(&cluster.signings.requests).try_acquire_owned() else {
+        let Ok(permit) = Arc::clone(&cluster.member.signings.requests).try_acquire_owned() else {
             return not_now("too many pushes wait for nodes with the key of their cache");
         };
         let name = &self.cache.name;
         let late = format!("no node with the key of cache {name} signed it in time");
         let mut results = not_now(&late);
         let (done, outcome) = oneshot::channel();
-        cluster.tasks.spawn(async move {
+        cluster.context.tasks.spawn(async move {
             let _permit = permit;
             // Unfinished paths keep the timeout error.
             let _ = timeout(self.time_max, self.sign_in_order(infos, &mut results)).await;
@@ -166,7 +166,7 @@ impl RemoteSigningJob {
         for signer in signers {
             let reply = {
                 // While this guard lives, the signer may read the NAR from this node.
-                let _grant = self.cluster.signings.grant(signer, info.nar_hash);
+                let _grant = self.cluster.member.signings.grant(signer, info.nar_hash);
                 self.poll(signer, &request).await
             };
             match reply {
@@ -228,7 +228,7 @@ impl RemoteSigningJob {
         if PeerQuery::Sign(request.clone()).encode().len() <= REQUEST_LEN_MAX {
             return Ok((request, None));
         }
-        let (hash, offered) = self.cluster.signings.offer_long_path(request.path);
+        let (hash, offered) = self.cluster.member.signings.offer_long_path(request.path);
         request.path = Bytes::copy_from_slice(&hash);
         Ok((request, Some(offered)))
     }
@@ -238,7 +238,7 @@ impl RemoteSigningJob {
     ///
     /// **Errors**: no member may both have the key and see the token.
     async fn find_signers(&self) -> Result<(Vec<NodeId>, bool), PublishError> {
-        let view = self.cluster.view.clone();
+        let view = self.cluster.context.view.clone();
         let me = self.cluster.context.me;
         let cache = self.cache.id;
         let find = move || {
@@ -260,7 +260,7 @@ impl RemoteSigningJob {
             shown.into_iter().partition(|node| connected.contains(node));
         // CI jobs come last, as they may still wait for the key. A signer downloads the NAR, so members that take no
         // copies of others' paths (`CopyPolicy::Own`) or are paused come late too.
-        let view = &self.cluster.view;
+        let view = &self.cluster.context.view;
         signers.sort_by_cached_key(|&node| {
             let takes_no_copies = view.copy_policy(node) == CopyPolicy::Own;
             let is_ci_job = view.is_temporary(node);
@@ -299,10 +299,10 @@ impl RemoteSigningJob {
                 pushed_at,
                 used_at: unix_now(),
             };
-            let planner = &cluster.parts.planner;
+            let planner = &cluster.member.planner;
             planner.expected_records.add((cache.id, *info.path.hash()));
             if publisher.keep(&cache, info, (times, Some(&push)), |_| true)? {
-                cluster.parts.announcer.announce_nar(&cache, &nar);
+                cluster.member.announcer.announce_nar(&cache, &nar);
             }
             cluster.context.local.unattached_uploads.on_path_added();
             Ok(())
@@ -320,7 +320,11 @@ impl RemoteSigningJob {
     }
 
     fn no_key_error(&self) -> PublishError {
-        let command = self.cluster.view.command_to_allow_writing(&self.cache);
+        let command = self
+            .cluster
+            .context
+            .view
+            .command_to_allow_writing(&self.cache);
         let no_key = PublishError::no_key(&self.cache.name, &command);
         PublishError::NotSigned(format!("{no_key}{}", self.hint()))
     }
@@ -340,7 +344,7 @@ impl RemoteSigningJob {
 fn needs_signer(
     caller: &Caller,
     cache: &SharedCache,
-    cluster: &Cluster,
+    context: &ClusterContext,
     infos: &[PathInfo],
 ) -> bool {
     if cache.secret.is_some() {
@@ -349,7 +353,7 @@ fn needs_signer(
     match caller {
         Caller::Token(_) => true,
         Caller::Admin => {
-            member_rights(cluster.context.me, cluster, cache.id).push
+            member_rights(context.me, context, cache.id).push
                 && infos.iter().any(|info| !is_signed(cache, info))
         }
         Caller::Anonymous | Caller::Invalid(_) => false,
@@ -361,14 +365,12 @@ fn needs_signer(
 fn token_to_show(
     caller: &Caller,
     cache: &SharedCache,
-    cluster: &Cluster,
+    context: &ClusterContext,
 ) -> Option<Box<AuthToken>> {
     let Caller::Token(token) = caller else {
         return None;
     };
-    if cluster.context.is_keyless_writer(cache.id)
-        && !grants_only_writing(&token.caches, &cache.name)
-    {
+    if context.is_keyless_writer(cache.id) && !grants_only_writing(&token.caches, &cache.name) {
         return None;
     }
     Some(token.clone())

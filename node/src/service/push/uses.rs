@@ -24,9 +24,9 @@ pub(crate) fn record_uses(
             }
             // Another member may store the path. The use is then recorded for the cluster, where it expires too.
             if let Some((shared, cluster)) = &shared
-                && cluster.view.is_announced(shared.id, hash)
+                && cluster.context.view.is_announced(shared.id, hash)
             {
-                cluster.parts.retention.record_read(cache, *hash);
+                cluster.member.retention.record_read(cache, *hash);
             }
         }
     }

@@ -88,8 +88,12 @@ pub(crate) async fn diagnose(
         && let Some(served) = &mut served
         && let Some(cluster) = services.cluster.get()
     {
-        let holders = cluster.finder.holders(&served.info.nar_hash).into_iter();
-        served.holders = holders.map(|node| cluster.name_of(node)).collect();
+        let holders = cluster
+            .member
+            .finder
+            .holders(&served.info.nar_hash)
+            .into_iter();
+        served.holders = holders.map(|node| cluster.member.name_of(node)).collect();
     }
     let mut diagnosis = PathDiagnosis {
         served,
@@ -109,7 +113,8 @@ pub(crate) async fn diagnose(
         }
         if miss == Some(MissReason::BucketUnreachable) {
             let readers = cluster.context.bucket_readers(shared.id).into_iter();
-            diagnosis.bucket_readers = Some(readers.map(|node| cluster.name_of(node)).collect());
+            diagnosis.bucket_readers =
+                Some(readers.map(|node| cluster.member.name_of(node)).collect());
         }
     }
     if diagnosis.served.is_none() {
@@ -143,7 +148,7 @@ fn removal_reason(
     hash: StorePathHash,
 ) -> Option<RemovalReason> {
     if let Some((shared, cluster)) = services.as_shared(cache) {
-        return cluster.view.removal_reason(shared.id, &hash);
+        return cluster.context.view.removal_reason(shared.id, &hash);
     }
     let removed = services.local.removals.list(&cache.name).ok()?;
     removed.contains(&hash).then_some(RemovalReason::Removed)
@@ -204,15 +209,15 @@ async fn query_members(
     .await;
     let holders = match record {
         Some(record) if diagnosis.miss >= Some(MissReason::HoldersUnreachable) => {
-            cluster.finder.candidates(&record.info.nar_hash)
+            cluster.member.finder.candidates(&record.info.nar_hash)
         }
         Some(_) | None => Vec::new(),
     };
     for node in holders {
         if cluster.context.is_connected(&node) {
-            diagnosis.silent_holders.push(cluster.name_of(node));
+            diagnosis.silent_holders.push(cluster.member.name_of(node));
         } else {
-            diagnosis.absent_holders.push(cluster.name_of(node));
+            diagnosis.absent_holders.push(cluster.member.name_of(node));
             let reason = describe_unreachable(cluster, node);
             diagnosis.unreachable_holders.extend(reason);
         }
@@ -238,13 +243,13 @@ async fn query_members(
     for (node, reply) in members.into_iter().zip(replies) {
         match reply {
             Some(NixStoreReply::Explanation(offer)) => {
-                diagnosis.stores.push((cluster.name_of(node), offer))
+                diagnosis.stores.push((cluster.member.name_of(node), offer))
             }
             _ => {
                 let name = describe_unreachable(cluster, node);
                 diagnosis
                     .unasked
-                    .push(name.unwrap_or_else(|| cluster.name_of(node)));
+                    .push(name.unwrap_or_else(|| cluster.member.name_of(node)));
             }
         }
     }
@@ -256,8 +261,8 @@ fn describe_unreachable(cluster: &Cluster, node: NodeId) -> Option<String> {
     if context.is_connected(&node) {
         return None;
     }
-    let peer = cluster.name_of(context.seen_by(&node)?);
-    Some(format!("{} (seen by {peer})", cluster.name_of(node)))
+    let peer = cluster.member.name_of(context.seen_by(&node)?);
+    Some(format!("{} (seen by {peer})", cluster.member.name_of(node)))
 }
 
 /// Looks the path up as Nix's request would. If a public cache like cache.nixos.org has signed it, the node compares

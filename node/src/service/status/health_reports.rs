@@ -12,10 +12,10 @@ use tokio::time::timeout;
 use crate::api::cluster::{PeerState, PeerView};
 use crate::api::health::HealthReport;
 use crate::api::inspect::Severity;
+use crate::cluster::context::ClusterContext;
 use crate::cluster::network::query::PeerReply;
 use crate::cluster::network::request::ReadHealth;
 use crate::service::Services;
-use crate::service::cluster::Cluster;
 use crate::service::state::probes::ProbeFreshness;
 use crate::service::status::overview;
 use crate::service::status::peers::peer_views;
@@ -24,7 +24,7 @@ use crate::sys::task::spawn;
 /// Sets each peer's `verdict` to its report, if that arrives in time. Does nothing unless this is an administrator.
 pub(crate) async fn add_reports(services: &Arc<Services>, peers: &mut [PeerView]) {
     let cluster = services.cluster.get();
-    let Some(cluster) = cluster.filter(|cluster| cluster.members.is_admin()) else {
+    let Some(cluster) = cluster.filter(|cluster| cluster.context.members.is_admin()) else {
         return;
     };
     let mut replies = Vec::new();
@@ -59,7 +59,7 @@ pub(crate) async fn add_reports(services: &Arc<Services>, peers: &mut [PeerView]
 /// Counts the other connected members that report an error or a warning. It is 0 unless this is an administrator.
 pub(crate) async fn count_members_with_problems(services: &Arc<Services>) -> u64 {
     let cluster = services.cluster.get();
-    if !cluster.is_some_and(|cluster| cluster.members.is_admin()) {
+    if !cluster.is_some_and(|cluster| cluster.context.members.is_admin()) {
         return 0;
     }
     let reports = &services.health_reports;
@@ -78,10 +78,10 @@ pub(crate) async fn count_members_with_problems(services: &Arc<Services>) -> u64
 /// Replies with this node's report. Returns `None` if the requester is not an administrator.
 pub(crate) async fn reply_to_admin(
     services: &Arc<Services>,
-    cluster: &Cluster,
+    context: &ClusterContext,
     from: NodeId,
 ) -> Option<PeerReply> {
-    if !cluster.view.admins().contains(&from) {
+    if !context.view.admins().contains(&from) {
         return None;
     }
     let json = serde_json::to_string(&own_report(services).await).expect("plain data");

@@ -19,6 +19,7 @@ use crate::api::inspect::Problem;
 use crate::api::own_builds::OnlyHereReason;
 use crate::api::sharing::SharingStatus;
 use crate::api::{NodeStatus, Role};
+use crate::cluster::context::ClusterContext;
 use crate::cluster::membership::members::now;
 use crate::cluster::network::addresses::own_addresses;
 use crate::cluster::network::port;
@@ -143,7 +144,7 @@ pub(crate) async fn status_with_stalls(
     }
     let mut failures = services.worker_failures.list();
     if let Some(cluster) = services.cluster.get() {
-        failures.extend(cluster.tasks.failures.list());
+        failures.extend(cluster.context.tasks.failures.list());
         problems.extend(health::check_join(&cluster.join_state.borrow()));
         let shadowed = shadowed_caches(services);
         problems.extend(shadowed.iter().map(health::shadowed_cache_problem));
@@ -173,28 +174,32 @@ fn dropped_caches(services: &Services) -> Vec<Problem> {
 /// Describes the cluster as this node sees it. A member with `--no-key` (`no_key`) writes by having others sign.
 pub(crate) async fn cluster_view(services: &Arc<Services>) -> Result<ClusterView, Failure> {
     let cluster = services.require_cluster()?;
-    let certified = cluster.members.effective_certificate().map(|own| own.role);
-    let (_, segments, bytes) = cluster.view.sizes();
-    let known = cluster.view.caches();
+    let certified = cluster
+        .context
+        .members
+        .effective_certificate()
+        .map(|own| own.role);
+    let (_, segments, bytes) = cluster.context.view.sizes();
+    let known = cluster.context.view.caches();
     let snapshot = services.local.caches.snapshot();
     let shared = snapshot.values().filter_map(|cache| {
         let id = cache.settings.shared_as?;
         let (_, _, config) = known.iter().find(|(known, _, _)| *known == id)?;
         Some((id, cache, config))
     });
-    let view = cluster.view.clone();
+    let view = cluster.context.view.clone();
     let ids: Vec<CacheId> = shared.clone().map(|(id, _, _)| id).collect();
     let paths = blocking(move || ids.into_iter().map(|id| view.count_paths(id)).sum()).await;
-    let no_key = cluster.is_keyless(cluster.context.me);
+    let no_key = cluster.context.is_keyless(cluster.context.me);
     let caches = shared.map(|(id, cache, config)| ClusterCache {
         name: cache.name.clone(),
         founded_as: cache.settings.founded_as.clone(),
         public_keys: config.public_keys.iter().map(ToString::to_string).collect(),
         public: config.public,
         writable: cache.secret.is_some()
-            || (no_key && cluster.members.may_write(&config.genesis.name)),
+            || (no_key && cluster.context.members.may_write(&config.genesis.name)),
         no_key,
-        readers: cluster.view.count_readers(id).max(1),
+        readers: cluster.context.view.count_readers(id).max(1),
     });
     let addresses = own_addresses(&cluster.context);
     let local = Arc::clone(&services.local);
@@ -204,14 +209,14 @@ pub(crate) async fn cluster_view(services: &Arc<Services>) -> Result<ClusterView
         name: cluster.name.clone(),
         node: cluster.context.me,
         role: certified.map_or(Role::Member, Into::into),
-        lasting: is_lasting(&cluster),
-        certificate_expires: cluster.members.certificate_expires(),
+        lasting: is_lasting(&cluster.context),
+        certificate_expires: cluster.context.members.certificate_expires(),
         revoked: revocation_evidence(&cluster),
-        forked: is_forked(&cluster),
-        issuer: cluster.members.is_admin(),
+        forked: is_forked(&cluster.context),
+        issuer: cluster.context.members.is_admin(),
         keeper: certified == Some(MemberRole::Keeper),
-        members: count_members(&cluster),
-        connected: connected_members(&cluster).len() as u64,
+        members: count_members(&cluster.context),
+        connected: connected_members(&cluster.context).len() as u64,
         addresses: addresses.iter().map(ToString::to_string).collect(),
         taken_port,
         caches: caches.collect(),
@@ -224,55 +229,55 @@ pub(crate) async fn cluster_view(services: &Arc<Services>) -> Result<ClusterView
 /// Whether this node is revoked, a member says so, or it has forked because a copy of its data has run as the same
 /// node.
 pub(crate) fn is_shut_out(cluster: &Cluster) -> bool {
-    revocation_evidence(cluster).is_some() || is_forked(cluster)
+    revocation_evidence(cluster).is_some() || is_forked(&cluster.context)
 }
 
-fn is_forked(cluster: &Cluster) -> bool {
-    cluster.view.has_forked(cluster.context.me) || cluster.members.clones.is_clone_running()
+fn is_forked(context: &ClusterContext) -> bool {
+    context.view.has_forked(context.me) || context.members.clones.is_clone_running()
 }
 
 /// Summarises the cluster; `None` outside one. An administrator counts only once its certificate has that right.
 pub(crate) fn cluster_summary(services: &Services) -> Option<ClusterStatus> {
     let cluster = services.cluster.get()?;
-    let known = cluster.members.view();
-    let mut admins = BTreeSet::from_iter(cluster.view.admins());
-    admins.retain(|node| !cluster.view.has_pending_rights(*node));
+    let known = cluster.context.members.view();
+    let mut admins = BTreeSet::from_iter(cluster.context.view.admins());
+    admins.retain(|node| !cluster.context.view.has_pending_rights(*node));
     if known.is_issuer {
         admins.insert(known.node);
     }
     // The last background check counted the paths with too few promises; `stuck` says why they get no more copies.
-    let shortage = cluster.parts.promises.shortage.missing();
+    let shortage = cluster.member.promises.shortage.missing();
     let mut rights = known.rights.values();
     let stalled = (shortage.paths > 0).then(|| unix_now().saturating_sub(shortage.since));
     Some(ClusterStatus {
         name: cluster.name.clone(),
-        members: count_members(&cluster),
-        connected: connected_members(&cluster).len() as u64,
+        members: count_members(&cluster.context),
+        connected: connected_members(&cluster.context).len() as u64,
         banned: cluster.context.banned_count(),
         renamed: renamed_caches(services),
-        certificate_expires: cluster.members.certificate_expires(),
+        certificate_expires: cluster.context.members.certificate_expires(),
         revoked: revocation_evidence(&cluster),
-        forked: is_forked(&cluster),
+        forked: is_forked(&cluster.context),
         // These paths have too many references to fit into a record of the log.
-        untold_paths: cluster.parts.announcer.count_unannounceable(),
-        paths_to_announce: cluster.parts.announcer.estimate_unpaged_paths(),
+        untold_paths: cluster.member.announcer.count_unannounceable(),
+        paths_to_announce: cluster.member.announcer.estimate_unpaged_paths(),
         paths_lacking_copies: shortage.paths,
         paths_with_one_copy: shortage.stuck.single_copy,
         one_copy_is_on_server: shortage.stuck.single_copy > 0 && shortage.stuck.is_single_on_server,
         copies_lack_because: shortage.stuck.reason,
         paths_not_kept: shortage.missed,
         paths_without_room: shortage.stuck.without_capacity,
-        unrecorded_paths: cluster.parts.planner.count_unrecorded_paths(),
-        without_copy: lost_paths(&cluster.parts.promises),
+        unrecorded_paths: cluster.member.planner.count_unrecorded_paths(),
+        without_copy: lost_paths(&cluster.member),
         // This node is nearly full and cannot hand paths over, because the members with space may only read.
-        handover_lacks_writer: cluster.parts.promises.capacity.is_missing_writer(),
+        handover_lacks_writer: cluster.member.promises.capacity.is_missing_writer(),
         copies_stalled_seconds: stalled.unwrap_or(0),
-        lasting: is_lasting(&cluster),
+        lasting: is_lasting(&cluster.context),
         admins: admins.len() as u64,
         has_backup: rights.any(|rights| rights.value().has_backup),
-        has_bucket: cluster.view.has_bucket(),
-        lacks_keeper: cluster.view.lacks_keeper(),
-        former_keepers: cluster.view.former_keepers().len() as u64,
+        has_bucket: cluster.context.view.has_bucket(),
+        lacks_keeper: cluster.context.view.lacks_keeper(),
+        former_keepers: cluster.context.view.former_keepers().len() as u64,
         lapsing: lapsing_members(&cluster),
     })
 }
@@ -306,47 +311,53 @@ pub(crate) fn redact_sharing(mut status: SharingStatus) -> SharingStatus {
 }
 
 /// Whether this node stays a member after its certificate expires, as it does if the cluster's root key has signed it.
-fn is_lasting(cluster: &Cluster) -> bool {
-    let own = cluster.members.effective_certificate();
+fn is_lasting(context: &ClusterContext) -> bool {
+    let own = context.members.effective_certificate();
     own.is_some_and(|own| own.issuer == CertIssuer::Cluster)
 }
 
 /// Returns the members whose certificates are due for renewal while no administrator is connected, or dialed on demand
 /// and so possibly online. A certificate by the cluster's root key needs no renewal.
 fn lapsing_members(cluster: &Cluster) -> Vec<String> {
-    let status = cluster.context.network.status();
+    let context = &cluster.context;
+    let status = context.network.status();
     let may_be_present = |node: &NodeId| {
-        *node == cluster.context.me
-            || cluster.context.is_connected(node)
-            || status.is_on_demand(node)
+        *node == context.me || context.is_connected(node) || status.is_on_demand(node)
     };
-    if cluster.view.admins().iter().any(may_be_present) {
+    let view = &context.view;
+    if view.admins().iter().any(may_be_present) {
         return Vec::new();
     }
     let needs_renewal = |member: &Certificate| {
         let can_expire = member.issuer != CertIssuer::Cluster;
         can_expire && (member.renew_after()..=member.not_after).contains(&now())
     };
-    let members = cluster.view.members().into_iter().filter(needs_renewal);
+    let members = view.members().into_iter().filter(needs_renewal);
     members
-        .map(|member| format!("{} on {}", cluster.name_of(member.node), member.not_after))
+        .map(|member| {
+            format!(
+                "{} on {}",
+                cluster.member.name_of(member.node),
+                member.not_after
+            )
+        })
         .collect()
 }
 
 /// Number of members, without other nodes' CI jobs. This node counts even before its log shows it, unless it is
 /// excluded (revoked or forked).
-fn count_members(cluster: &Cluster) -> u64 {
-    let me = cluster.context.me;
-    let mut known = cluster.view.members();
-    known.retain(|member| member.node == me || !cluster.view.is_temporary(member.node));
-    let is_counted = known.iter().any(|member| member.node == me) || cluster.view.is_excluded(me);
+fn count_members(context: &ClusterContext) -> u64 {
+    let me = context.me;
+    let mut known = context.view.members();
+    known.retain(|member| member.node == me || !context.view.is_temporary(member.node));
+    let is_counted = known.iter().any(|member| member.node == me) || context.view.is_excluded(me);
     known.len() as u64 + u64::from(!is_counted)
 }
 
 /// The other members that are connected, without CI jobs.
-fn connected_members(cluster: &Cluster) -> Vec<NodeId> {
-    let mut nodes = cluster.context.connected();
-    nodes.retain(|node| !cluster.view.is_temporary(*node));
+fn connected_members(context: &ClusterContext) -> Vec<NodeId> {
+    let mut nodes = context.connected();
+    nodes.retain(|node| !context.view.is_temporary(*node));
     nodes
 }
 
@@ -373,14 +384,14 @@ fn shadowed_caches(services: &Services) -> Vec<RenamedCache> {
 
 /// Returns the evidence that this node is revoked: a signed revocation, or unproven reports by known members.
 fn revocation_evidence(cluster: &Cluster) -> Option<RevocationEvidence> {
-    let proven_at = cluster.members.own_revocation().map(|own| own.at.0);
-    let reporters = cluster.members.revocation_reporters();
+    let proven_at = cluster.context.members.own_revocation().map(|own| own.at.0);
+    let reporters = cluster.context.members.revocation_reporters();
     let said_by: Vec<_> = reporters
         .into_iter()
-        .filter(|node| cluster.view.member(*node).is_some())
+        .filter(|node| cluster.context.view.member(*node).is_some())
         .map(|node| RevocationReporter {
             node,
-            name: cluster.names.label(&node, None).name,
+            name: cluster.member.names.label(&node, None).name,
         })
         .collect();
     (proven_at.is_some() || !said_by.is_empty())
@@ -392,8 +403,9 @@ pub(crate) async fn bucket_view(services: &Arc<Services>) -> Option<BucketView> 
 }
 
 async fn probe_bucket(services: &Arc<Services>, freshness: ProbeFreshness) -> Option<BucketView> {
-    let is_silent = match services.cluster.get().as_deref().and_then(Cluster::bucket) {
-        Some(bucket) => services.probes.is_bucket_silent(bucket, freshness).await,
+    let cluster = services.cluster.get();
+    let is_silent = match cluster.and_then(|cluster| cluster.context.bucket.clone()) {
+        Some(bucket) => services.probes.is_bucket_silent(&bucket, freshness).await,
         None => false,
     };
     let mut view = services.blocking(|services| bucket_state(services)).await?;
@@ -410,7 +422,7 @@ fn bucket_state(services: &Services) -> Option<BucketView> {
     let (remote, name) = services.local.open_bucket("")?;
     let cluster = services.cluster.get();
     let cluster = cluster.as_deref();
-    let shared = cluster.and_then(|cluster| cluster.bucket());
+    let shared = cluster.and_then(|cluster| cluster.context.bucket.as_ref());
     let health = remote.health();
     let progress = cluster
         .and_then(Cluster::backlog)
@@ -441,8 +453,9 @@ fn bucket_state(services: &Services) -> Option<BucketView> {
         failing_since: health.failing_since.map(seconds),
         objects: shared.map_or(0, |shared| shared.index().len()),
         damaged: shared.map_or(0, |shared| shared.damaged_count() as u64),
-        waiting: cluster.map_or(0, |cluster| cluster.view.count_not_durable()) + missing,
-        waiting_for_member: cut_off.map_or(0, |cluster| cluster.view.count_own_not_durable()),
+        waiting: cluster.map_or(0, |cluster| cluster.context.view.count_not_durable()) + missing,
+        waiting_for_member: cut_off
+            .map_or(0, |cluster| cluster.context.view.count_own_not_durable()),
         lacks_objects: shared.is_some_and(|shared| shared.losses.has_loss()),
         missing,
         missing_paths: shared

@@ -13,6 +13,7 @@ use attic_p2p::network::{ConnectionDirection as NetworkDirection, PeerBan, PeerI
 use attic_p2p::record::CopyPolicy;
 
 use crate::api::cluster::{ConnectionDirection, PeerRoute, PeerState, PeerView, Role};
+use crate::cluster::context::ClusterContext;
 use crate::cluster::membership::members::now;
 use crate::cluster::network::addresses::own_addresses;
 use crate::cluster::network::names::{NodeLabel, agent_string};
@@ -28,14 +29,14 @@ pub(crate) fn peer_views(services: &Services) -> Vec<PeerView> {
     let status = cluster.context.network.status();
     let mut nodes: BTreeMap<NodeId, KnownPeerFacts> = BTreeMap::new();
     // Members that left are listed until their certificates expire.
-    for (member, at) in cluster.view.former_members() {
+    for (member, at) in cluster.context.view.former_members() {
         if now() <= member.not_after {
             let facts = nodes.entry(member.node).or_default();
             facts.member = Some(member);
             facts.left_at = Some(at.0);
         }
     }
-    for member in cluster.view.members() {
+    for member in cluster.context.view.members() {
         let facts = nodes.entry(member.node).or_default();
         facts.member = Some(member);
     }
@@ -46,7 +47,7 @@ pub(crate) fn peer_views(services: &Services) -> Vec<PeerView> {
     for ban in &status.bans {
         nodes.entry(ban.node).or_default().ban = Some(ban);
     }
-    nodes.retain(|node, _| *node != cluster.context.me && !cluster.view.is_revoked(*node));
+    nodes.retain(|node, _| *node != cluster.context.me && !cluster.context.view.is_revoked(*node));
     let view = |(node, facts)| peer_view(&cluster, node, &facts, services.started_at);
     nodes.into_iter().map(view).collect()
 }
@@ -55,7 +56,7 @@ pub(crate) fn peer_views(services: &Services) -> Vec<PeerView> {
 pub(crate) fn own_view(services: &Services) -> Option<PeerView> {
     let cluster = services.cluster.get()?;
     let facts = KnownPeerFacts {
-        member: cluster.members.effective_certificate(),
+        member: cluster.context.members.effective_certificate(),
         ..KnownPeerFacts::default()
     };
     let NodeLabel { name, version, .. } =
@@ -67,7 +68,7 @@ pub(crate) fn own_view(services: &Services) -> Option<PeerView> {
             .first()
             .map(ToString::to_string),
         state: PeerState::Connected,
-        admin: cluster.members.is_admin(),
+        admin: cluster.context.members.is_admin(),
         is_self: true,
         shares_store: services.local.nix_store.is_shared(),
         not_dialed: false,
@@ -89,34 +90,34 @@ struct KnownPeerFacts<'a> {
 fn peer_view(cluster: &Cluster, node: NodeId, facts: &KnownPeerFacts, started_at: u64) -> PeerView {
     let member = facts.member.as_ref();
     let peer = facts.peer;
-    let presented = cluster.members.presented_certificate(&node);
+    let presented = cluster.context.members.presented_certificate(&node);
     let NodeLabel {
         name,
         version,
         last_seen,
-    } = cluster.label_of(node);
-    let lag = cluster.view.lag(node);
-    let traffic = cluster.exchange.traffic().for_peer(&node);
+    } = cluster.member.label_of(node);
+    let lag = cluster.context.view.lag(node);
+    let traffic = cluster.context.exchange.traffic().for_peer(&node);
     // The certificate that the node has presented on a connection may be newer than the one in its log.
     let end = presented
         .map(|certificate| certificate.not_after)
         .max(member.map(|certificate| certificate.not_after));
     let end = end.unwrap_or(UnixTime(0));
-    let (state, since) = peer_state(cluster, node, facts, started_at);
-    let (route, via) = peer_route(cluster, node, peer, &state);
+    let (state, since) = peer_state(&cluster.context, node, facts, started_at);
+    let (route, via) = peer_route(&cluster.context, node, peer, &state);
     let address = peer.and_then(|peer| peer.addresses.first().map(ToString::to_string));
     PeerView {
         node,
         name,
         version,
-        address: address.or_else(|| Some(cluster.addresses.address_of(&node)?.to_string())),
+        address: address.or_else(|| Some(cluster.member.addresses.address_of(&node)?.to_string())),
         direction: peer.map(|peer| match peer.direction {
             NetworkDirection::Inbound => ConnectionDirection::Inbound,
             NetworkDirection::Outbound => ConnectionDirection::Outbound,
         }),
         route,
         via: via.map(|via| via.to_string()),
-        via_name: via.map(|via| cluster.name_of(via)),
+        via_name: via.map(|via| cluster.member.name_of(via)),
         needs_upgrade: member.is_some()
             && facts.left_at.is_none()
             && cluster.context.needs_upgrade(node),
@@ -130,9 +131,9 @@ fn peer_view(cluster: &Cluster, node: NodeId, facts: &KnownPeerFacts, started_at
         write: member
             .map(|certificate| patterns(certificate.scopes.write()))
             .unwrap_or_default(),
-        no_key: cluster.is_keyless(node),
-        admin: facts.left_at.is_none() && cluster.members.view().is_admin(&node),
-        pending: cluster.view.has_pending_rights(node),
+        no_key: cluster.context.is_keyless(node),
+        admin: facts.left_at.is_none() && cluster.context.members.view().is_admin(&node),
+        pending: cluster.context.view.has_pending_rights(node),
         is_self: false,
         last_seen: peer.map(|_| unix_now()).or(last_seen),
         since,
@@ -141,13 +142,13 @@ fn peer_view(cluster: &Cluster, node: NodeId, facts: &KnownPeerFacts, started_at
         received_bytes: traffic.received,
         behind: lag.map(|lag| lag.behind),
         lacks: lag.map(|lag| lag.peer_missing),
-        strikes: cluster.exchange.strikes(&node),
-        quarantined: cluster.view.has_forked(node),
-        temporary: cluster.view.is_temporary(node),
-        log_too_long: cluster.view.is_too_long(node),
+        strikes: cluster.context.exchange.strikes(&node),
+        quarantined: cluster.context.view.has_forked(node),
+        temporary: cluster.context.view.is_temporary(node),
+        log_too_long: cluster.context.view.is_too_long(node),
         shares_store: peer.is_some() && cluster.sources.nix_stores.has_offer_of(&node),
-        keeps_all: cluster.view.copy_policy(node) == CopyPolicy::All,
-        paused: cluster.view.is_paused(node),
+        keeps_all: cluster.context.view.copy_policy(node) == CopyPolicy::All,
+        paused: cluster.context.view.is_paused(node),
         not_dialed: state == PeerState::not_dialed(),
         state,
         certificate_expires: end.0,
@@ -157,7 +158,7 @@ fn peer_view(cluster: &Cluster, node: NodeId, facts: &KnownPeerFacts, started_at
 
 /// Returns the state and the Unix time at which it began. If that is unknown, it is this node's start time.
 fn peer_state(
-    cluster: &Cluster,
+    context: &ClusterContext,
     node: NodeId,
     facts: &KnownPeerFacts,
     started_at: u64,
@@ -177,8 +178,8 @@ fn peer_state(
         }
         (None, None, Some(left_at)) => (PeerState::Left { left_at }, left_at),
         (None, None, None) => {
-            let reason = away_reason(cluster, node, facts.member.as_ref());
-            if reason.is_none() && cluster.context.network.status().is_on_demand(&node) {
+            let reason = away_reason(context, node, facts.member.as_ref());
+            if reason.is_none() && context.network.status().is_on_demand(&node) {
                 return (PeerState::not_dialed(), started_at);
             }
             (PeerState::Away { reason }, started_at)
@@ -188,7 +189,7 @@ fn peer_state(
 
 /// Returns how the node is reached, and the member that relays for it or, if it is out of reach, is connected to it.
 fn peer_route(
-    cluster: &Cluster,
+    context: &ClusterContext,
     node: NodeId,
     peer: Option<&PeerInfo>,
     state: &PeerState,
@@ -197,7 +198,7 @@ fn peer_route(
         (Some(peer), _) if peer.relay.is_some() => (Some(PeerRoute::Relayed), peer.relay),
         (Some(_), _) => (Some(PeerRoute::Direct), None),
         (None, PeerState::Away { reason: None }) => {
-            let seen_by = cluster.context.seen_by(&node);
+            let seen_by = context.seen_by(&node);
             (seen_by.and(Some(PeerRoute::OutOfReach)), seen_by)
         }
         (None, _) => (None, None),
@@ -205,13 +206,17 @@ fn peer_route(
 }
 
 /// Explains why a member is disconnected, if the cause is a refusal or an expired certificate on either side.
-fn away_reason(cluster: &Cluster, node: NodeId, member: Option<&Certificate>) -> Option<String> {
-    let has_lapsed =
-        |certificate: &Certificate| cluster.members.view().has_lapsed(certificate, now());
-    let own = cluster.members.effective_certificate();
-    let own_end = UnixTime(cluster.members.certificate_expires());
+fn away_reason(
+    context: &ClusterContext,
+    node: NodeId,
+    member: Option<&Certificate>,
+) -> Option<String> {
+    let members = &context.members;
+    let has_lapsed = |certificate: &Certificate| members.view().has_lapsed(certificate, now());
+    let own = members.effective_certificate();
+    let own_end = UnixTime(members.certificate_expires());
     // `end` is the expiry of the certificate that is to blame, which may be this node's or the member's.
-    let mut refusals = cluster.members.refusals().into_iter();
+    let mut refusals = members.refusals().into_iter();
     let end = match refusals.find(|(by, _)| *by == node) {
         Some((_, AdmissionRefusal::Expired { not_after })) => not_after,
         // Revoked peers are not listed, so this refusal is about this node.

@@ -14,11 +14,11 @@ use crate::api::own_builds::DroppedBuildCounts;
 use crate::auto_push::policy::packages_only;
 use crate::auto_push::queue::dropped;
 use crate::auto_push::queue::{QueueHealth, QueueStall, roots};
+use crate::cluster::context::ClusterContext;
 use crate::config::nix_conf::installed::{LostSettings, RECORD};
 use crate::config::nix_conf::system_conf_dir;
 use crate::metrics::Metrics;
 use crate::service::Services;
-use crate::service::cluster::Cluster;
 use crate::service::push::blocker::PushBlocker;
 use crate::service::push::own_builds;
 use crate::service::push::servers::SoleCopyFindings;
@@ -265,15 +265,16 @@ fn stalled_logs(services: &Services) -> Vec<Problem> {
                 "",
                 "Check the node's disk, and see its messages. A damaged log is repaired from another member: start one.",
             )),
-            PendingLogWork::Fetch(member) => ahead.push(cluster.name_of(member)),
+            PendingLogWork::Fetch(member) => ahead.push(cluster.member.name_of(member)),
         }
     }
     let too_long: Vec<String> = cluster
+        .context
         .view
         .members()
         .iter()
-        .filter(|member| cluster.view.is_too_long(member.node))
-        .map(|member| cluster.name_of(member.node))
+        .filter(|member| cluster.context.view.is_too_long(member.node))
+        .map(|member| cluster.member.name_of(member.node))
         .collect();
     if !too_long.is_empty() {
         problems.push(Warning.of(
@@ -304,7 +305,7 @@ impl Worker for LogStallWatcher {
 
     async fn step(&mut self) -> Result<Duration, Infallible> {
         let waits = match self.0.cluster.get() {
-            Some(cluster) => blocking(move || log_waits(&cluster)).await,
+            Some(cluster) => blocking(move || log_waits(&cluster.context)).await,
             None => Vec::new(),
         };
         self.0.log_stalls.lock().observe(waits, Instant::now());
@@ -316,14 +317,12 @@ impl Worker for LogStallWatcher {
 
 /// Measures the outstanding log work: the bytes to append to this node's log, and the segments to fetch from each
 /// connected member. `Append` is keyed by the log's end, so each write resets its stall timer.
-fn log_waits(cluster: &Cluster) -> Vec<(PendingLogWork, u64)> {
-    let unwritten = cluster.view.replica().backlog().queued_bytes;
-    let mut waits = vec![(
-        PendingLogWork::Append(cluster.view.log_end()),
-        unwritten as u64,
-    )];
-    for peer in &cluster.context.network.status().peers {
-        if let Some(lag) = cluster.view.lag(peer.node) {
+fn log_waits(context: &ClusterContext) -> Vec<(PendingLogWork, u64)> {
+    let view = &context.view;
+    let unwritten = view.replica().backlog().queued_bytes;
+    let mut waits = vec![(PendingLogWork::Append(view.log_end()), unwritten as u64)];
+    for peer in &context.network.status().peers {
+        if let Some(lag) = view.lag(peer.node) {
             waits.push((PendingLogWork::Fetch(peer.node), lag.behind));
         }
     }

@@ -106,7 +106,10 @@ fn storage_reason(
         };
     };
     if row.pushers.is_empty()
-        && let Some(record) = cluster.view.own_record(shared.id, row.info.path.hash())
+        && let Some(record) = cluster
+            .context
+            .view
+            .own_record(shared.id, row.info.path.hash())
     {
         // This node has announced the path. `Repeat(0)` means that it was never pushed, but taken from a Nix store.
         let is_from_nix_store = matches!(record.origin, OriginalPush::Repeat(at) if at.0 == 0);
@@ -116,7 +119,7 @@ fn storage_reason(
             by_signature()
         };
     }
-    if cluster.parts.promises.is_promised(shared.id, row) {
+    if cluster.member.promises.is_promised(shared.id, row) {
         StorageReason::Copy
     } else {
         StorageReason::Fetched

@@ -91,7 +91,7 @@ async fn a_ci_job_indexes_the_bucket_only_when_no_member_serves_it() {
     job.member.post("/cluster/join", join).await;
     job.member.until_known(keeper.cache(), &path).await;
     until_reader_is_known(&job.member, &keeper).await;
-    let bucket = job.member.cluster().bucket().cloned().unwrap();
+    let bucket = job.member.cluster().context.bucket.clone().unwrap();
 
     assert_eq!(job.member.get_narinfo(path).await.status(), StatusCode::OK);
     assert!(!bucket.is_indexed());

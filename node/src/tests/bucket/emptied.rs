@@ -18,7 +18,7 @@ async fn a_keeper_fills_an_emptied_bucket_with_paths_references_and_logs() {
     let (first, announced) = keeper.push_durable(1, contents.clone()).await;
     let (same_nar, _) = keeper.push_durable(2, contents).await;
     let cluster = keeper.member.cluster();
-    let bucket = cluster.bucket().unwrap();
+    let bucket = cluster.context.bucket.as_ref().unwrap();
 
     empty(&keeper.bucket);
     bucket.probe().await.unwrap();
@@ -38,15 +38,15 @@ async fn a_keeper_fills_an_emptied_bucket_with_paths_references_and_logs() {
 async fn a_path_is_not_durable_while_it_is_missing_from_the_bucket() {
     let (keeper, path, _) = TestKeeper::with_path(300_000).await;
     let cluster = keeper.member.cluster();
-    let bucket = cluster.bucket().unwrap();
+    let bucket = cluster.context.bucket.as_ref().unwrap();
     // The keeper must not write it again.
     cluster.backlog().unwrap().finish().await;
-    cluster.tasks.shutdown().await;
+    cluster.context.tasks.shutdown().await;
 
     empty(&keeper.bucket);
     bucket.probe().await.unwrap();
-    assert!(!cluster.view.is_durable(keeper.cache(), path));
+    assert!(!cluster.context.view.is_durable(keeper.cache(), path));
     bucket.index_all_packs().await.unwrap();
-    assert!(!cluster.view.is_durable(keeper.cache(), path));
-    assert_eq!(cluster.view.paths_missing_in_bucket().count(), 1);
+    assert!(!cluster.context.view.is_durable(keeper.cache(), path));
+    assert_eq!(cluster.context.view.paths_missing_in_bucket().count(), 1);
 }

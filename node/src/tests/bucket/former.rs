@@ -29,7 +29,7 @@ async fn revoke(admin: &TestKeeper, keeper: NodeId) -> Value {
 }
 
 async fn until_journals_are_read(keeper: &TestKeeper) {
-    let view = keeper.member.cluster().view.clone();
+    let view = keeper.member.cluster().context.view.clone();
     until("the journals are read", || {
         view.unread_journals().is_empty()
     })
@@ -40,6 +40,7 @@ async fn until_journals_are_read(keeper: &TestKeeper) {
 fn next_entry(keeper: &TestKeeper) -> (String, Vec<u8>) {
     let cluster = keeper.member.cluster();
     let logs = cluster
+        .context
         .view
         .unjournaled_segments(&BTreeMap::new(), usize::MAX);
     let entry = JournalEntry {
@@ -84,7 +85,7 @@ async fn an_entry_that_the_bucket_dates_after_the_revocation_is_ignored() {
 
     // The journal is read again as after a restart, by a collection, and by a rebuild.
     let cluster = admin.member.cluster();
-    let bucket = cluster.bucket().unwrap();
+    let bucket = cluster.context.bucket.as_ref().unwrap();
     bucket.finished_journals.lock().clear();
     bucket.refresh_due.notify_one();
     until_journals_are_read(&admin).await;

@@ -24,7 +24,7 @@ impl TestKeeper {
     /// Lists the packs now, and not within five minutes.
     async fn list_packs(&self) {
         let cluster = self.member.cluster();
-        let bucket = cluster.bucket().unwrap();
+        let bucket = cluster.context.bucket.as_ref().unwrap();
         bucket.index_all_packs().await.unwrap();
         bucket.refresh_due.notify_one();
     }
@@ -45,7 +45,7 @@ async fn a_keeper_writes_a_path_again_that_has_lost_its_pack() {
     keeper.lose_packs(&lost);
     keeper.list_packs().await;
     let cluster = keeper.member.cluster();
-    let bucket = cluster.bucket().unwrap();
+    let bucket = cluster.context.bucket.as_ref().unwrap();
     until("the loss is noticed and mended", || {
         bucket.losses.sign_count() > 0
             && !bucket.losses.has_loss()
@@ -100,7 +100,7 @@ async fn the_collection_of_another_keeper_is_no_loss() {
     let (_, second) = other.push_durable(4, noise("four", 1000)).await;
     for keeper in [&collector, &other] {
         let cluster = keeper.member.cluster();
-        let bucket = cluster.bucket().unwrap();
+        let bucket = cluster.context.bucket.as_ref().unwrap();
         until("it has refreshed", || {
             bucket.has(&first.manifest) && bucket.has(&second.manifest)
         })

@@ -13,7 +13,9 @@ fn refresh(keeper: &TestKeeper) {
     keeper
         .member
         .cluster()
-        .bucket()
+        .context
+        .bucket
+        .as_ref()
         .unwrap()
         .refresh_due
         .notify_one();
@@ -45,7 +47,7 @@ async fn a_member_that_has_skipped_entries_gets_their_pushes_and_removals() {
     .await;
     fetch(&laptop.member, &pushed[0].1).await.unwrap();
 
-    let view = laptop.member.cluster().view.clone();
+    let view = laptop.member.cluster().context.view.clone();
     until("the reading is over", || {
         view.sync_state() != LogSyncState::CatchingUp
     })
@@ -63,7 +65,7 @@ async fn two_keepers_that_reach_each_other_get_the_skipped_entries_of_a_third() 
     let desktop = server.admit_keeper().await;
     let remote = server.admit_keeper().await;
     until("the desktop knows the third keeper", || {
-        desktop.member.cluster().view.keepers().len() == 3
+        desktop.member.cluster().context.view.keepers().len() == 3
     })
     .await;
     remote.member.until_signer(server.cache()).await;

@@ -26,7 +26,7 @@ async fn with_small_packs() -> (TestKeeper, Vec<StorePathHash>) {
 /// Writes new records, as versions up to 0.9.0 did when a key ended. Returns the previous ones.
 async fn renew(keeper: &TestKeeper, paths: &[StorePathHash]) -> Vec<Vec<RecordId>> {
     let before = paths.iter().map(|path| keeper.dots(path)).collect();
-    let view = keeper.member.cluster().view.clone();
+    let view = keeper.member.cluster().context.view.clone();
     let mut records = Vec::new();
     for path in paths {
         let cache = keeper.cache();
@@ -39,7 +39,7 @@ async fn renew(keeper: &TestKeeper, paths: &[StorePathHash]) -> Vec<Vec<RecordId
         records.push(Record::Path(renewal));
     }
     keeper.member.append(records).await;
-    keeper.member.cluster().parts.writer.written().await;
+    keeper.member.cluster().context.log.written().await;
     before
 }
 
@@ -54,7 +54,11 @@ async fn until_signed_again(
     until("all are signed again, and durable", || {
         let mut both = paths.iter().zip(before);
         both.all(|(path, before)| keeper.dots(path) != *before)
-            && cluster.view.not_durable_page(cache, None, 1).is_empty()
+            && cluster
+                .context
+                .view
+                .not_durable_page(cache, None, 1)
+                .is_empty()
     })
     .await;
 }
@@ -95,11 +99,13 @@ async fn nothing_is_deleted_while_paths_are_signed_again() {
     let planned = other.collect_as(json!({ "dry_run": true })).await;
     assert_eq!(planned["stops"], json!([]), "{planned}");
     assert_eq!(planned["going"]["count"], 0, "{planned}");
-    let waiting = other
-        .member
-        .cluster()
-        .view
-        .not_durable_page(author.cache(), None, paths.len());
+    let waiting =
+        other
+            .member
+            .cluster()
+            .context
+            .view
+            .not_durable_page(author.cache(), None, paths.len());
     assert_eq!(waiting.len(), paths.len());
 }
 
@@ -141,7 +147,7 @@ async fn paths_that_only_the_bucket_has_outlast_their_key() {
     keeper.member.post("/caches/main/key/retire", retire).await;
 
     let new = keeper.member.cache("main").public_key().unwrap();
-    let view = &keeper.member.cluster().view;
+    let view = &keeper.member.cluster().context.view;
     for (path, before) in paths.iter().zip(before) {
         let signatures = view.path(keeper.cache(), path).unwrap().info.signatures;
         let key_names: Vec<&str> = signatures

@@ -28,11 +28,12 @@ async fn fetches_from_a_slow_member_delay_no_other_path() {
     slow.until_signer(keeper.cache()).await;
     let (large, _) = slow.publish("main", 1, noise("large", 32 << 20)).await;
     let cluster = keeper.member.cluster();
+    let downloads = &keeper.member.services.resolver.downloads;
     until("it is fetched", || {
-        cluster.paths().downloads.stats(Origin::Peer).running > 0
+        downloads.stats(Origin::Peer).running > 0
     })
     .await;
     keeper.push_durable(2, noise("own", 1000)).await;
-    assert!(!cluster.view.is_durable(keeper.cache(), large));
-    assert_eq!(cluster.paths().downloads.stats(Origin::Peer).failed, 0);
+    assert!(!cluster.context.view.is_durable(keeper.cache(), large));
+    assert_eq!(downloads.stats(Origin::Peer).failed, 0);
 }

@@ -165,7 +165,7 @@ impl PrivateClusterFixture {
                 let is_met = |other: &&TestMember| {
                     other.id() == member.id() || cluster.context.is_connected(&other.id())
                 };
-                members.iter().all(is_met) && cluster.view.is_writable()
+                members.iter().all(is_met) && cluster.context.view.is_writable()
             };
             until("all members are connected", is_ready).await;
         }
@@ -179,17 +179,17 @@ impl PrivateClusterFixture {
                     .cluster
                     .get()
                     .unwrap()
-                    .parts
-                    .writer
+                    .context
+                    .log
                     .barrier()
                     .wait()
                     .unwrap()
             })
             .await;
-        let end = admin.cluster().view.log_end();
+        let end = admin.cluster().context.view.log_end();
         for member in [&self.server, &self.laptop, &self.outsider.0] {
             until("the log has spread", || {
-                !member.cluster().view.is_missing(admin.id(), end)
+                !member.cluster().context.view.is_missing(admin.id(), end)
             })
             .await;
         }
@@ -267,8 +267,9 @@ impl PrivateClusterFixture {
             (LifecycleEvent::Expiry, Some(_)) => {
                 let cluster = admin.cluster();
                 let id = admin.cache_id(VAULT);
-                let records = hashes(&self.expired).map(|hash| cluster.view.dots(id, &hash));
-                let announcer = Arc::clone(&cluster.parts.announcer);
+                let records =
+                    hashes(&self.expired).map(|hash| cluster.context.view.dots(id, &hash));
+                let announcer = Arc::clone(&cluster.member.announcer);
                 let expire = move |_: &Services| {
                     announcer
                         .remove_records(&records.concat(), RemovalReason::Expired)
@@ -357,7 +358,7 @@ impl PrivateClusterFixture {
         job.post("/cluster/join", join).await;
         let is_met = |member: &TestMember| {
             job.cluster().context.is_connected(&member.id())
-                && member.cluster().view.is_temporary(job.id())
+                && member.cluster().context.view.is_temporary(job.id())
         };
         let members = [self.insiders(), vec![&self.outsider.0]].concat();
         until("the job has met all", || {
@@ -524,10 +525,16 @@ async fn a_member_that_joins_after_a_cache_is_destroyed_keeps_its_paths_private(
 async fn a_private_signature_counts_as_soon_as_the_caches_records_are_unsealed() {
     let mut office = PrivateClusterFixture::new(&mut TestRng::new(5)).await;
     office = office.after(LifecycleEvent::CacheDestroyed).await;
-    let keyring = Arc::clone(&office.server.cluster().parts.writer.keys.keyring.read());
+    let keyring = Arc::clone(&office.server.cluster().context.reader_keys.keyring.read());
     // Without a grant, no step follows that would write the history.
     let reader = &office.outsider.0;
-    reader.cluster().view.replica().set_keys(keyring).unwrap();
+    reader
+        .cluster()
+        .context
+        .view
+        .replica()
+        .set_keys(keyring)
+        .unwrap();
     let report = query_private_paths(reader, &office.signed).await;
     assert_eq!(report.private, hashes(&office.signed));
 }

@@ -63,7 +63,13 @@ async fn a_public_cache_responds_the_same_with_and_without_a_private_build() {
     founder
         .post(&format!("/caches/{VAULT}/remove"), removal)
         .await;
-    let is_gone = || !reader.cluster().view.is_announced(vault, &secret.path);
+    let is_gone = || {
+        !reader
+            .cluster()
+            .context
+            .view
+            .is_announced(vault, &secret.path)
+    };
     until("the removal is known", is_gone).await;
     assert_eq!(collect_responses(founder, &reader, &secret).await, before);
 }

@@ -121,14 +121,18 @@ impl TeamFixture {
     /// Waits until the others have all that the server has written, and have followed it.
     async fn until_spread(&self) {
         let cluster = self.server.cluster();
-        let writer = Arc::clone(&cluster.parts.writer);
+        let log = Arc::clone(&cluster.context.log);
         self.server
-            .run_blocking(move |_| writer.barrier().wait().unwrap())
+            .run_blocking(move |_| log.barrier().wait().unwrap())
             .await;
-        let end = cluster.view.log_end();
+        let end = cluster.context.view.log_end();
         for member in [&self.laptop, &self.reader] {
             until("the log has spread", || {
-                !member.cluster().view.is_missing(self.server.id(), end)
+                !member
+                    .cluster()
+                    .context
+                    .view
+                    .is_missing(self.server.id(), end)
                     && caches(member) == caches(&self.server)
             })
             .await;
@@ -188,7 +192,7 @@ impl TeamFixture {
                 let id = self.server.cache_id(cache);
                 let cluster = self.server.cluster();
                 let change = move |_: &_| {
-                    let applier = &cluster.parts.applier;
+                    let applier = &cluster.member.applier;
                     applier.change_cache(id, None, |config| config.tenant = None)
                 };
                 self.server.run_blocking(change).await.unwrap();

@@ -15,6 +15,7 @@ use attic_store::{CacheName, SecretKey};
 use crate::caches::settings::CacheSettings;
 use crate::caches::{Cache, CacheError, SharedCache};
 use crate::cluster::caches::applier::DirectoryApplier;
+use crate::cluster::context::ClusterContext;
 use crate::cluster::files::ClusterFileError;
 use crate::cluster::replica::change_error::LogChangeError;
 
@@ -26,13 +27,13 @@ impl DirectoryApplier {
     pub(super) fn adopt_caches(&self) -> Result<(), LogChangeError> {
         let adopting = self.adopting.lock();
         let mut outcome = Ok(());
-        for cache in self.local.caches.shared() {
+        for cache in self.context.local.caches.shared() {
             outcome = outcome.and(self.destroy_if_gone(&cache));
         }
         for (id, name, _) in self.readable_caches() {
             outcome = outcome.and(self.apply_cache(id, &name));
         }
-        let saved = self.local.caches.save_adopted();
+        let saved = self.context.local.caches.save_adopted();
         // This strips the signatures of the keys that a cache has just lost. It reads all paths, so it runs unlocked.
         drop(adopting);
         let dropped = self.drop_retired_keys();
@@ -50,10 +51,11 @@ impl DirectoryApplier {
 
     /// Destroys the local cache if the cluster has deleted it, which frees its name.
     fn destroy_if_gone(&self, cache: &SharedCache) -> Result<(), LogChangeError> {
-        if !self.view.is_gone(cache.id) {
+        if !self.context.view.is_gone(cache.id) {
             return Ok(());
         }
-        match self.local.caches.destroy(&cache.name, &self.local.store) {
+        let local = &self.context.local;
+        match local.caches.destroy(&cache.name, &local.store) {
             // `Absent` means that the command that requested the deletion has destroyed the cache already.
             Ok(_) | Err(CacheError::Absent(_)) => Ok(()),
             Err(error) => Err(error.into()),
@@ -67,14 +69,14 @@ impl DirectoryApplier {
     fn apply_cache(&self, id: CacheId, name: &CacheName) -> Result<(), LogChangeError> {
         let is_changing = self.configs.is_changing(id);
         // The configuration is read after `is_changing`, so that it includes this node's last change.
-        let Some(mut config) = self.view.cache(id) else {
+        let Some(mut config) = self.context.view.cache(id) else {
             return Ok(());
         };
         // A change by an older release omits the keys that must have signed a pushed path, and the mark that a tenant
         // owns the cache. Both are therefore looked up across all of the cache's configurations.
-        config.required = self.view.directory().required_keys(id).cloned();
-        config.tenant = self.view.directory().tenant_mark(id);
-        let known = self.local.caches.find_shared(&id);
+        config.required = self.context.view.directory().required_keys(id).cloned();
+        config.tenant = self.context.view.directory().tenant_mark(id);
+        let known = self.context.local.caches.find_shared(&id);
         let is_skipped = match &known {
             Some(cache) => is_changing || self.configs.leads(&config, is_rejoining(cache))?,
             None => !self.may_adopt.load(Ordering::Relaxed),
@@ -85,7 +87,7 @@ impl DirectoryApplier {
         match (known, self.find_detached(id, &config)?) {
             (None, Some(detached)) => {
                 let config = self.ban_removed_keys(&detached, &config);
-                let ended_keys = &self.local.caches.ended_keys;
+                let ended_keys = &self.context.local.caches.ended_keys;
                 ended_keys.save().map_err(CacheError::from)?;
                 let updated = self.reattach(&detached, &config)?;
                 self.record_retired_keys(id, &detached, &updated);
@@ -114,16 +116,17 @@ impl DirectoryApplier {
         } else {
             ended.clear();
         }
-        self.local.caches.ended_keys.add(&cache.name, &ended);
+        let local = &self.context.local;
+        local.caches.ended_keys.add(&cache.name, &ended);
         self.configs.without_ended_keys(cache, config)
     }
 
     /// Returns the live caches that this node's scopes allow it to read, with their cluster-wide names.
     pub(crate) fn readable_caches(&self) -> Vec<(CacheId, CacheName, CacheConfig)> {
-        let Some(me) = self.members.effective_certificate() else {
+        let Some(me) = self.context.members.effective_certificate() else {
             return Vec::new();
         };
-        let mut caches = self.view.caches();
+        let mut caches = self.context.view.caches();
         caches.retain(|(_, _, config)| me.scopes.may_read(&config.genesis.name, config.public));
         caches
     }
@@ -140,15 +143,11 @@ impl DirectoryApplier {
         name: &CacheName,
         config: &CacheConfig,
     ) -> Result<Option<Arc<Cache>>, LogChangeError> {
-        let is_new = self.local.caches.find_shared(&id).is_none();
+        let ClusterContext { local, view, .. } = &self.context;
+        let is_new = local.caches.find_shared(&id).is_none();
         let founded = &config.genesis.name;
         let fallbacks = fallback_names(founded, id);
-        let is_own_change = !is_new
-            && self
-                .view
-                .directory()
-                .last_config_authors(id)
-                .contains(&self.view.me);
+        let is_own_change = !is_new && view.directory().last_config_authors(id).contains(&view.me);
         let update = |here: &CacheName, settings: &mut CacheSettings| {
             // This node logs an unset retention period as its default value. Reading that back must leave it unset.
             let has_default_period = is_own_change && settings.retention_period.is_none();
@@ -156,7 +155,7 @@ impl DirectoryApplier {
             settings.retention_period.take_if(|_| has_default_period);
             settings.founded_as = (here != founded).then(|| founded.clone());
         };
-        match self.local.caches.adopt(id, (name, fallbacks), update) {
+        match local.caches.adopt(id, (name, fallbacks), update) {
             Ok(cache) => {
                 if is_new && let Some(founded) = &cache.settings.founded_as {
                     let here = &cache.name;
@@ -179,10 +178,8 @@ impl DirectoryApplier {
         id: CacheId,
         config: &CacheConfig,
     ) -> Result<Option<Arc<Cache>>, ClusterFileError> {
-        let detached = self
-            .local
-            .caches
-            .find_detached_caches(self.members.cluster(), id);
+        let ClusterContext { local, members, .. } = &self.context;
+        let detached = local.caches.find_detached_caches(members.cluster(), id);
         if detached.is_empty() {
             return Ok(None);
         }
@@ -210,7 +207,8 @@ impl DirectoryApplier {
     fn reattach(&self, left: &Cache, config: &CacheConfig) -> Result<Arc<Cache>, LogChangeError> {
         let leads = self.configs.leads(config, /* is_rejoining */ true)?;
         let founded = &config.genesis.name;
-        let cache = self.local.caches.reshare(&left.name, |here, settings| {
+        let local = &self.context.local;
+        let cache = local.caches.reshare(&left.name, |here, settings| {
             if !leads {
                 settings.copy_from(config);
             }

@@ -9,6 +9,7 @@ use attic_store::SecretKey;
 use crate::caches::{Cache, CacheError, SharedCache};
 use crate::cluster::caches::applier::DirectoryApplier;
 use crate::cluster::caches::configs::grants::secret_context;
+use crate::cluster::context::ClusterContext;
 use crate::cluster::replica::change_error::LogChangeError;
 
 impl DirectoryApplier {
@@ -19,34 +20,34 @@ impl DirectoryApplier {
     pub(super) fn install_signing_keys(&self) -> Result<(), LogChangeError> {
         let _adopting = self.adopting.lock();
         let mut outcome = Ok(());
-        for cache in self.local.caches.shared() {
+        for cache in self.context.local.caches.shared() {
             outcome = outcome.and(self.install_signing_key(&cache));
         }
         Ok(outcome?)
     }
 
     fn install_signing_key(&self, cache: &SharedCache) -> Result<(), CacheError> {
-        let Some(CacheConfig { genesis, .. }) = self.view.cache(cache.id) else {
+        let Some(CacheConfig { genesis, .. }) = self.context.view.cache(cache.id) else {
             return Ok(());
         };
-        let me = self.view.me;
-        let members = self.members.view();
+        let me = self.context.view.me;
+        let members = self.context.members.view();
         let rights = members.rights_of(&me);
         let is_withdrawn = rights.is_some_and(|rights| !rights.scopes.may_sign(&genesis.name));
         // Without its secret, a cache can be loaded only if its settings name the public key.
         if is_withdrawn && cache.secret.is_some() && cache.settings.public_key.is_some() {
-            self.local.caches.delete_keys(&cache.name)?;
+            self.context.local.caches.delete_keys(&cache.name)?;
             tracing::info!(cache = %cache.name, "this node may no longer sign for a cache");
         }
         // Clients trust only the key named in the cache's configuration.
         let is_current_key = |secret: &SecretKey| Some(secret.public()) == cache.public_key();
         // A grant may date from an earlier membership, so this node's present rights are checked.
-        if self.members.may_write(&genesis.name)
-            && !self.members.is_keyless(&self.view.directory(), me)
+        if self.context.members.may_write(&genesis.name)
+            && !self.context.is_keyless(me)
             && !cache.secret.as_ref().is_some_and(is_current_key)
             && let Some(secret) = self.granted_keys(cache.id).find(is_current_key)
         {
-            self.local.caches.install_key(&cache.name, secret)?;
+            self.context.local.caches.install_key(&cache.name, secret)?;
             tracing::debug!(cache = %cache.name, "received a cache's signing key");
         }
         Ok(())
@@ -54,17 +55,17 @@ impl DirectoryApplier {
 
     /// Returns the cache's signing keys that were sealed to this node or, on an administrator, to the cluster key.
     fn granted_keys(&self, cache: CacheId) -> impl Iterator<Item = SecretKey> {
-        let own_recipient = (self.view.me, self.writer.keys.opening_key.clone());
-        let cluster_recipient = self
-            .members
+        let ClusterContext { view, members, .. } = &self.context;
+        let own_recipient = (view.me, self.context.reader_keys.opening_key.clone());
+        let cluster_recipient = members
             .admin_key()
             .map(|key| (key.public(), OpeningKey::of_cluster(&key)));
         std::iter::once(own_recipient)
             .chain(cluster_recipient)
             .flat_map(move |(recipient, opening_key)| {
-                let sealed_keys = self.view.sealed_keys_for(cache, recipient);
+                let sealed_keys = view.sealed_keys_for(cache, recipient);
                 sealed_keys.into_iter().filter_map(move |sealed: Vec<u8>| {
-                    let context = secret_context(&self.members, cache, recipient);
+                    let context = secret_context(members, cache, recipient);
                     let text = opening_key.open(&context, &sealed);
                     std::str::from_utf8(&text.ok()?).ok()?.parse().ok()
                 })
@@ -85,8 +86,8 @@ impl DirectoryApplier {
         let retired = std::mem::take(&mut *self.retired.lock());
         let mut outcome = Ok(());
         for (id, keys) in retired {
-            if let Some(cache) = self.local.caches.find_shared(&id)
-                && let Err(error) = self.local.publisher.drop_signatures(&cache, &keys)
+            if let Some(cache) = self.context.local.caches.find_shared(&id)
+                && let Err(error) = self.context.local.publisher.drop_signatures(&cache, &keys)
             {
                 self.retired.lock().entry(id).or_default().extend(keys);
                 outcome = Err(error.into());

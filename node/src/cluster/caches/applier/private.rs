@@ -16,7 +16,7 @@ use crate::cluster::caches::applier::DirectoryApplier;
 
 impl DirectoryApplier {
     pub(super) fn remember_private_caches(&self) -> Result<(), CacheError> {
-        self.remember_private(|id| self.view.directory().all_known_paths(id))
+        self.remember_private(|id| self.context.view.directory().all_known_paths(id))
     }
 
     pub(super) fn remember_private_paths(
@@ -31,7 +31,7 @@ impl DirectoryApplier {
         }
         self.remember_private(|id| {
             let mut paths = changed.remove(&id).unwrap_or_default();
-            paths.retain(|hash| self.view.directory().has_ever_had(id, *hash));
+            paths.retain(|hash| self.context.view.directory().has_ever_had(id, *hash));
             paths
         })
     }
@@ -43,7 +43,7 @@ impl DirectoryApplier {
         &self,
         mut paths_of: impl FnMut(CacheId) -> Vec<StorePathHash>,
     ) -> Result<(), CacheError> {
-        let directory = self.view.directory();
+        let directory = self.context.view.directory();
         let private: Vec<_> = directory
             .private_caches()
             .map(|(id, config)| (id, config.clone(), directory.tenant_mark(id)))
@@ -57,7 +57,7 @@ impl DirectoryApplier {
                 has_stored_paths: false,
                 is_tenant_cache: mark.map(|mark| mark.is_set),
             };
-            let history = &self.local.caches.private_history;
+            let history = &self.context.local.caches.private_history;
             // Only the last result matters, because a successful write includes the data of earlier failed ones.
             written = history.remember(&PrivateCacheId::from_config(id, &config), contents);
         }

@@ -10,6 +10,7 @@ use thiserror::Error;
 
 use crate::cluster::caches::applier::DirectoryApplier;
 use crate::cluster::caches::steps::{ApplyStep, ApplySteps, steps_for};
+use crate::cluster::context::ClusterContext;
 use crate::cluster::directory::events::ClusterEvent;
 use crate::cluster::log_writer::HasLogWriter;
 use crate::cluster::replica::change_error::LogChangeError;
@@ -43,7 +44,9 @@ impl Worker for StepRetrier {
     }
 
     async fn step(&mut self) -> Result<Duration, ApplyStepError> {
-        self.0.blocking(DirectoryApplier::retry_due_steps).await
+        let applier = Arc::clone(&self.0);
+        let log = &self.0.context.log;
+        log.blocking(move |_| applier.retry_due_steps()).await
     }
 
     async fn woken(&mut self) {
@@ -76,7 +79,7 @@ impl DirectoryApplier {
     pub(crate) fn apply_changes(&self, changes: &[DirectoryChange]) -> ApplySteps {
         let done = self.run_or_retry(changes.iter().flat_map(steps_for).collect());
         // A full disk leaves parts of the logs in memory. The retrier keeps trying to write them.
-        if self.view.replica().log().has_unwritten() {
+        if self.context.view.replica().log().has_unwritten() {
             self.mark_due(ApplySteps::from([ApplyStep::SyncLogs]));
         }
         // Paths of private caches are saved so that no push publishes them. After a failure, a step saves them all.
@@ -129,30 +132,31 @@ impl DirectoryApplier {
 
     /// Runs one step. Even a step that fails may have changed state in memory, so it still adds its follow-up steps.
     fn run_step(&self, step: ApplyStep, pass: &mut StepPass) -> Result<(), LogChangeError> {
-        let events = &self.planner.context.events;
-        let retention = &self.configs.retention;
+        let events = &self.context.events;
+        let retention = &self.retention;
+        let ClusterContext { local, view, .. } = &self.context;
         match step {
-            ApplyStep::SyncLogs => self.view.sync_logs()?,
+            ApplyStep::SyncLogs => view.sync_logs()?,
             ApplyStep::Members => {
                 // This applies the members' rights and revocations.
-                self.members.apply_directory(&self.view.directory());
+                self.context.members.apply_directory(&view.directory());
                 events.send(ClusterEvent::PeersChanged);
             }
             ApplyStep::ReaderKeys => {
                 // A new read key has decrypted records of a private cache, so all later steps must run again.
-                if self.writer.keys.install_granted()? {
+                if self.context.reader_keys.install_granted()? {
                     pass.remaining
                         .extend(steps_for(&DirectoryChange::Everything).range(ApplyStep::Caches..));
                 }
-                self.writer.keys.save()?;
+                self.context.reader_keys.save()?;
             }
             // This writes to the log the shared caches that a crash has kept out of it.
             ApplyStep::AnnounceCaches => self.configs.reannounce_caches()?,
             ApplyStep::Caches => {
                 // This updates the local caches from the logs. The generation grows if any of them changes.
-                let generation = self.local.caches.generation();
+                let generation = local.caches.generation();
                 let adopted = self.adopt_caches();
-                if self.local.caches.generation() != generation {
+                if local.caches.generation() != generation {
                     pass.remaining.extend([
                         ApplyStep::SigningKeys,
                         ApplyStep::AllPins,
@@ -161,14 +165,14 @@ impl DirectoryApplier {
                 }
                 // Retention periods may have changed, which decide what paths are needed and when they expire.
                 retention.invalidate_path_sets();
-                self.local.period_changed.notify_one();
+                local.period_changed.notify_one();
                 adopted?;
             }
             ApplyStep::SigningKeys => {
-                let generation = self.local.caches.generation();
+                let generation = local.caches.generation();
                 let installed = self.install_signing_keys();
                 // Only a node that has a key can grant it to others, so a new key may make further grants possible.
-                if self.local.caches.generation() != generation {
+                if local.caches.generation() != generation {
                     pass.remaining
                         .extend([ApplyStep::MergeConfigs, ApplyStep::Grants]);
                 }
@@ -179,7 +183,7 @@ impl DirectoryApplier {
             ApplyStep::Grants => self.configs.grant_missing_keys()?,
             ApplyStep::PrivateHistory => self.remember_private_caches()?,
             ApplyStep::AllPins => {
-                let caches = self.local.caches.shared();
+                let caches = local.caches.shared();
                 pass.remaining
                     .extend(caches.iter().map(|cache| ApplyStep::Pins(cache.id)));
             }
@@ -187,10 +191,10 @@ impl DirectoryApplier {
             ApplyStep::AllPaths => {
                 events.send(ClusterEvent::HoldersChanged);
                 // `retry_due` resends pending announcements.
-                let queue = &self.planner.promises.queue;
+                let queue = &self.promises.queue;
                 queue.request_sweep(SweepDepth::Records);
-                if self.view.is_writable() {
-                    self.planner.announcer.retry_due.notify_one();
+                if view.is_writable() {
+                    self.announcer.retry_due.notify_one();
                 }
             }
             ApplyStep::Rejoin => {

@@ -15,6 +15,7 @@ use attic_store::SecretKey;
 use crate::caches::settings::KEYS_MAX;
 use crate::caches::{Cache, CacheError};
 use crate::cluster::caches::configs::CacheConfigWriter;
+use crate::cluster::context::ClusterContext;
 use crate::cluster::files::ClusterFileError;
 use crate::cluster::log_writer::PendingCommit;
 use crate::cluster::replica::change_error::LogChangeError;
@@ -23,22 +24,26 @@ impl CacheConfigWriter {
     /// Republishes each configuration with unmerged concurrent changes, ended keys that an older release brought back,
     /// or (on its creator) no history. `announce_change` repairs all three by itself. This does not wait for the log.
     pub(in crate::cluster::caches) fn merge_configs(&self) -> Result<(), LogChangeError> {
-        for cache in self.local.caches.shared() {
-            let Some(config) = self.view.cache(cache.id) else {
+        for cache in self.context.local.caches.shared() {
+            let Some(config) = self.context.view.cache(cache.id) else {
                 continue;
             };
             if self.is_changing(cache.id) {
                 continue;
             }
             let is_due = if config.has_history() {
-                self.view.directory().merged_cache(cache.id).is_some()
+                self.context
+                    .view
+                    .directory()
+                    .merged_cache(cache.id)
+                    .is_some()
                     || self.without_ended_keys(&cache, &config) != config
             } else {
                 cache.settings.left.is_none() && self.leads(&config, false)?
             };
             if is_due
-                && self.view.is_writable()
-                && self.writer.may_write(cache.id)
+                && self.context.view.is_writable()
+                && self.context.log.may_write(cache.id)
                 && self.is_owner(&cache.id)?
             {
                 self.announce_change(cache.id, None, |_| {})?.detach();
@@ -50,13 +55,14 @@ impl CacheConfigWriter {
     /// Returns `config` without the keys that this node knows to have ended.
     pub(crate) fn without_ended_keys(&self, cache: &Cache, config: &CacheConfig) -> CacheConfig {
         let mut config = config.clone();
-        config.drop_ended_keys(|key| self.local.caches.ended_keys.contains(&cache.name, key));
+        let local = &self.context.local;
+        config.drop_ended_keys(|key| local.caches.ended_keys.contains(&cache.name, key));
         config
     }
 
     /// Returns whether this node's last change, whose number is in `versions`, is still on its way to the log.
     pub(crate) fn is_changing(&self, id: CacheId) -> bool {
-        let logged = self.view.cache(id).map(|config| config.version);
+        let logged = self.context.view.cache(id).map(|config| config.version);
         self.versions.lock().get(&id).copied() > logged
     }
 
@@ -70,13 +76,13 @@ impl CacheConfigWriter {
     ) -> Result<bool, ClusterFileError> {
         let id = config.genesis.cache_id();
         let is_unchanged = || {
-            let authors = self.view.directory().last_config_authors(id);
+            let authors = self.context.view.directory().last_config_authors(id);
             authors
                 .iter()
-                .all(|node| *node == self.view.me || self.view.is_revoked(*node))
+                .all(|node| *node == self.context.view.me || self.context.view.is_revoked(*node))
         };
         Ok((!config.has_history() || (is_rejoining && is_unchanged()))
-            && self.members.files.owner_seed(&id)?.is_some())
+            && self.context.members.files.owner_seed(&id)?.is_some())
     }
 
     /// Appends the cache's next configuration to the log: the current one, merged and then modified by `change`. If
@@ -88,14 +94,15 @@ impl CacheConfigWriter {
         change: impl FnOnce(&mut CacheConfig),
     ) -> Result<PendingCommit, LogChangeError> {
         let seed = self.owner_seed(&id)?.ok_or(LogChangeError::NotOwner)?;
-        if !self.writer.may_write(id) {
+        let ClusterContext { view, log, .. } = &self.context;
+        if !log.may_write(id) {
             return Err(LogChangeError::NotOwner);
         }
-        let caches = &self.local.caches;
+        let caches = &self.context.local.caches;
         let cache = caches.find_shared(&id).ok_or(LogChangeError::NotInLog)?;
-        let logged = self.view.cache(id).ok_or(LogChangeError::NotInLog)?;
+        let logged = view.cache(id).ok_or(LogChangeError::NotInLog)?;
         let prefers_local = self.leads(&logged, cache.settings.left.is_some())?;
-        let merged = self.view.directory().merged_cache(id);
+        let merged = view.directory().merged_cache(id);
         let version = logged.version;
         let mut next = merged.unwrap_or(logged);
         let mut versions = self.versions.lock();
@@ -120,16 +127,17 @@ impl CacheConfigWriter {
         // Grants send the secret key to the members that may sign. They come first, so that a crash cannot lose it.
         if let Some(secret) = secret.or(cache.secret.as_ref()) {
             let grants = self.signing_grants(&next, secret, &seed, |_| true);
-            self.writer.append(grants).detach();
+            log.append(grants).detach();
         }
         let signed = Signed::new(next, &Identity::from_seed(seed));
-        Ok(self.writer.append_for(&cache, vec![Record::Cache(signed)]))
+        Ok(log.append_for(&cache, vec![Record::Cache(signed)]))
     }
 
     /// Updates `config` to match the local settings of `cache`. The first of `config.public_keys` is the current key.
     pub(crate) fn copy_local_settings(&self, cache: &Cache, config: &mut CacheConfig) {
         let settings = &cache.settings;
-        settings.copy_to(config, self.local.config.gc.default_retention_period);
+        let local = &self.context.local;
+        settings.copy_to(config, local.config.gc.default_retention_period);
         if let Some(required) = &config.required
             && required.keys != settings.require_signed_by
         {

@@ -12,6 +12,7 @@ use attic_p2p::record::{CacheGenesis, CacheRight, Record};
 use attic_p2p::signed::{Signed, StatementSigner};
 
 use crate::cluster::caches::configs::CacheConfigWriter;
+use crate::cluster::context::ClusterContext;
 use crate::cluster::files::ClusterFileError;
 use crate::sys::random::random;
 
@@ -19,14 +20,19 @@ impl CacheConfigWriter {
     /// Returns the seed of a cache's owner key, if this node has created the cache or is an administrator.
     pub(crate) fn owner_seed(&self, id: &CacheId) -> Result<Option<[u8; 32]>, ClusterFileError> {
         let from_escrow = || {
-            let key = self.members.admin_key().ok()?;
-            let directory = self.view.directory();
+            let key = self.context.members.admin_key().ok()?;
+            let directory = self.context.view.directory();
             let grants = directory.grants(*id, key.public(), CacheRight::Own);
             let grant = Signed::clone(grants.first()?);
             drop(directory);
-            Some(*open_escrow(&grant, &key, self.members.cluster())?.owner_seed)
+            Some(*open_escrow(&grant, &key, self.context.members.cluster())?.owner_seed)
         };
-        Ok(self.members.files.owner_seed(id)?.or_else(from_escrow))
+        Ok(self
+            .context
+            .members
+            .files
+            .owner_seed(id)?
+            .or_else(from_escrow))
     }
 
     /// Puts an owned cache into escrow, unless its escrow is current.
@@ -35,25 +41,26 @@ impl CacheConfigWriter {
         if self.is_in_escrow(cache) {
             return;
         }
-        let epoch = self.writer.keys.epoch(cache);
-        let members = self.members.view();
+        let epoch = self.context.reader_keys.epoch(cache);
+        let members = self.context.members.view();
         match put_into_escrow(owner_seed, genesis, epoch, &members.genesis, random()) {
-            Ok(grant) => self.writer.append(vec![Record::Grant(grant)]).detach(),
+            Ok(grant) => self.context.log.append(vec![Record::Grant(grant)]).detach(),
             Err(error) => tracing::warn!(%error, "nothing can be sealed to the cluster's key"),
         }
     }
 
     /// Returns whether the cache's escrow covers the newest epoch that this node knows.
     pub(crate) fn is_in_escrow(&self, cache: CacheId) -> bool {
-        let cluster = self.members.view().genesis.cluster_key;
-        let epoch = self.writer.keys.epoch(cache);
-        self.view.has_grant(cache, cluster, CacheRight::Own, epoch)
+        let ClusterContext { view, members, .. } = &self.context;
+        let cluster = members.view().genesis.cluster_key;
+        let epoch = self.context.reader_keys.epoch(cache);
+        view.has_grant(cache, cluster, CacheRight::Own, epoch)
     }
 
     /// Returns whether the bucket has the cache's current escrow record. `dot` is the id of such a record.
     pub(crate) fn is_escrow_durable(&self, cache: CacheId) -> bool {
-        let epoch = self.writer.keys.epoch(cache);
-        let directory = self.view.directory();
+        let epoch = self.context.reader_keys.epoch(cache);
+        let directory = self.context.view.directory();
         let mut escrows = directory.escrows(cache).into_iter();
         escrows.any(|(dot, escrow_epoch)| escrow_epoch >= epoch && directory.is_durable(dot))
     }

@@ -13,6 +13,7 @@ use attic_store::SecretKey;
 
 use crate::caches::Cache;
 use crate::cluster::caches::configs::CacheConfigWriter;
+use crate::cluster::context::ClusterContext;
 use crate::cluster::membership::members::MembershipState;
 use crate::cluster::replica::change_error::LogChangeError;
 use crate::sys::random::random;
@@ -21,24 +22,24 @@ impl CacheConfigWriter {
     /// Issues the missing grants for owned caches: signing keys to writers, read keys of private caches to readers, and
     /// both to the cluster key, so that administrators can recover them ([`escrow`](super::escrow)).
     pub(in crate::cluster::caches) fn grant_missing_keys(&self) -> Result<(), LogChangeError> {
-        for cache in self.local.caches.shared() {
+        for cache in self.context.local.caches.shared() {
             // A cache that is not in the log yet got its grants when it was shared.
             if let Some(seed) = self.owner_seed(&cache.id)?
-                && let Some(config) = self.view.cache(cache.id)
-                && self.writer.may_write(cache.id)
+                && let Some(config) = self.context.view.cache(cache.id)
+                && self.context.log.may_write(cache.id)
             {
                 self.grant_keys(&cache, &config, &seed)?;
             }
         }
         self.grant_destroyed_caches()?;
-        Ok(self.writer.keys.save()?)
+        Ok(self.context.reader_keys.save()?)
     }
 
     /// Grants the read keys of destroyed private caches. Without them, a new member would mistake their paths for
     /// public ones, and wait for keys that never come.
     fn grant_destroyed_caches(&self) -> Result<(), LogChangeError> {
-        let destroyed: Vec<CacheGenesis> = self
-            .view
+        let ClusterContext { view, log, .. } = &self.context;
+        let destroyed: Vec<CacheGenesis> = view
             .directory()
             .private_caches()
             .filter(|(_, config)| config.destroyed)
@@ -47,10 +48,10 @@ impl CacheConfigWriter {
         for genesis in destroyed {
             let id = genesis.cache_id();
             if let Some(seed) = self.owner_seed(&id)?
-                && self.writer.may_write(id)
+                && log.may_write(id)
             {
-                let grants = self.writer.keys.create_grants(&genesis, &seed)?;
-                self.writer.append(grants).detach();
+                let grants = self.context.reader_keys.create_grants(&genesis, &seed)?;
+                log.append(grants).detach();
             }
         }
         Ok(())
@@ -66,18 +67,25 @@ impl CacheConfigWriter {
         let read_grants = if cache.settings.public {
             Vec::new()
         } else {
-            self.writer.keys.create_grants(&config.genesis, seed)?
+            self.context
+                .reader_keys
+                .create_grants(&config.genesis, seed)?
         };
         // A private cache cannot be rebuilt from the S3 bucket without its escrow. That is logged first, so that a
         // keeper has it by the time it gets the read key.
         self.put_into_escrow(&config.genesis, seed);
-        self.writer.append(read_grants).detach();
+        self.context.log.append(read_grants).detach();
         // The configuration's version is the epoch, as each new key raises it. Other changes just cause a second grant.
         let epoch = u32::try_from(config.version).unwrap_or(u32::MAX);
-        let needs_grant = |node| !self.view.has_grant(id, node, CacheRight::Sign, epoch);
+        let needs_grant = |node| {
+            !self
+                .context
+                .view
+                .has_grant(id, node, CacheRight::Sign, epoch)
+        };
         if let Some(secret) = &cache.secret {
             let grants = self.signing_grants(config, secret, seed, needs_grant);
-            self.writer.append(grants).detach();
+            self.context.log.append(grants).detach();
         }
         Ok(())
     }
@@ -100,18 +108,23 @@ impl CacheConfigWriter {
         let epoch = u32::try_from(config.version).unwrap_or(u32::MAX);
         let name = &config.genesis.name;
         // A keyless member has others sign its pushes, and an excluded one has lost its access to the cache.
-        let writers = self.view.key_recipients().into_iter().filter(|member| {
-            member.scopes.may_sign(name)
-                && !self.members.is_keyless(&self.view.directory(), member.node)
-                && !self.writer.keys.is_excluded(member.node, name)
-        });
+        let writers = self
+            .context
+            .view
+            .key_recipients()
+            .into_iter()
+            .filter(|member| {
+                member.scopes.may_sign(name)
+                    && !self.context.is_keyless(member.node)
+                    && !self.context.reader_keys.is_excluded(member.node, name)
+            });
         let writers = writers.map(|member| (member.node, Ok(member.sealing_key)));
-        let cluster = self.members.view().genesis.cluster_key;
+        let cluster = self.context.members.view().genesis.cluster_key;
         for (node, sealing_key) in writers.chain([(cluster, SealingKey::of_cluster(&cluster))]) {
             if !needs_grant(node) {
                 continue;
             }
-            let context = secret_context(&self.members, id, node);
+            let context = secret_context(&self.context.members, id, node);
             let text = secret.to_text();
             let sealed = sealing_key.and_then(|key| key.seal(&context, text.as_bytes(), random()));
             let Ok(sealed) = sealed else {
@@ -125,7 +138,7 @@ impl CacheConfigWriter {
                 epoch,
                 sealed,
             };
-            if node != self.view.me {
+            if node != self.context.view.me {
                 tracing::info!(%node, cache = %name, is_cluster_key = node == cluster, "granted a cache's signing key");
             }
             grants.push(Record::Grant(Signed::new(grant, &owner)));

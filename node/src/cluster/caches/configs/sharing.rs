@@ -12,6 +12,7 @@ use attic_store::CacheName;
 
 use crate::caches::{Cache, CacheError, SharedCache};
 use crate::cluster::caches::configs::CacheConfigWriter;
+use crate::cluster::context::ClusterContext;
 use crate::cluster::files::ClusterFileError;
 use crate::cluster::log_writer::PendingCommit;
 use crate::cluster::replica::change_error::LogChangeError;
@@ -27,20 +28,20 @@ impl CacheConfigWriter {
         if self.initial_config(cache, genesis.clone()).is_too_long() {
             return Err(CacheError::TooLong(cache.name.clone()).into());
         }
-        self.members.files.write_owner_seed(&id, &seed)?;
+        self.context.members.files.write_owner_seed(&id, &seed)?;
         // A private cache needs a key that encrypts its records.
         if !cache.settings.public {
-            self.writer.keys.init(id, &seed)?;
+            self.context.reader_keys.init(id, &seed)?;
         }
         let pages = self.announcer.lock_paging();
         // The paths are marked on disk as unannounced before the cache is shared, so that a crash cannot skip them.
         pages.mark_all_pending(id)?;
-        let shared = self.local.caches.share_as(&cache.name, id)?;
+        let shared = self.context.local.caches.share_as(&cache.name, id)?;
         let commit = self.announce_cache(&shared, self.initial_config(&shared, genesis), &seed)?;
         pages.announce_page(&shared, None, &|cache| self.retention.announce_pins(cache))?;
         drop(pages);
         // Just after a restart, the log accepts no records, so this does not wait. `reannounce_caches` covers a crash.
-        if self.view.is_writable() {
+        if self.context.view.is_writable() {
             commit.wait()?;
         }
         Ok(id)
@@ -62,7 +63,10 @@ impl CacheConfigWriter {
     ) -> Result<PendingCommit, LogChangeError> {
         let signed = Signed::new(config.clone(), &Identity::from_seed(*seed));
         self.versions.lock().insert(cache.id, config.version);
-        let mut commit = self.writer.append_for(cache, vec![Record::Cache(signed)]);
+        let mut commit = self
+            .context
+            .log
+            .append_for(cache, vec![Record::Cache(signed)]);
         self.grant_keys(cache, &config, seed)?;
         commit.add(self.announcer.announce_quarantines(cache)?);
         Ok(commit)
@@ -71,8 +75,8 @@ impl CacheConfigWriter {
     /// Announces again, with all their paths, caches that this node created but that a crash kept
     /// out of the log. After an error the next attempt resumes the work.
     pub(in crate::cluster::caches) fn reannounce_caches(&self) -> Result<(), LogChangeError> {
-        for cache in self.local.caches.shared() {
-            let Some(seed) = self.members.files.owner_seed(&cache.id)? else {
+        for cache in self.context.local.caches.shared() {
+            let Some(seed) = self.context.members.files.owner_seed(&cache.id)? else {
                 continue;
             };
             let original_name = cache.settings.founded_as.as_ref().unwrap_or(&cache.name);
@@ -81,7 +85,7 @@ impl CacheConfigWriter {
             // already there, or if the seed does not reproduce its id.
             let pages = self.announcer.lock_paging();
             if self.is_changing(cache.id)
-                || self.view.cache(cache.id).is_some()
+                || self.context.view.cache(cache.id).is_some()
                 || genesis.cache_id() != cache.id
             {
                 continue;
@@ -108,22 +112,24 @@ impl CacheConfigWriter {
         if !self.is_orphaned(id) {
             return Err(LogChangeError::NotOwner);
         }
-        let signed = self.members.sign_revocation(RevocationSubject::Cache(id));
+        let members = &self.context.members;
+        let signed = members.sign_revocation(RevocationSubject::Cache(id));
         let revocation = signed.map_err(|_| LogChangeError::Orphaned)?;
-        let commit = self.writer.append(vec![Record::Revoke(revocation)]);
+        let commit = self.context.log.append(vec![Record::Revoke(revocation)]);
         Ok(commit.wait()?)
     }
 
     fn is_orphaned(&self, id: CacheId) -> bool {
-        let creators = self.view.directory().config_authors(id);
+        let ClusterContext { view, members, .. } = &self.context;
+        let creators = view.directory().config_authors(id);
         // Local revocations may not be in the log yet.
-        let revocations = &self.members.view().revocations;
+        let revocations = &members.view().revocations;
         let is_excluded = |node: &NodeId| {
-            revocations.get(RevocationSubject::Node(*node)).is_some() || self.view.is_revoked(*node)
+            revocations.get(RevocationSubject::Node(*node)).is_some() || view.is_revoked(*node)
         };
         !creators.is_empty()
             && creators.iter().all(is_excluded)
-            && self.view.directory().escrows(id).is_empty()
+            && view.directory().escrows(id).is_empty()
     }
 
     pub(crate) fn not_owner_error(&self, id: CacheId) -> LogChangeError {

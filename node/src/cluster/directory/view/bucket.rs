@@ -52,7 +52,7 @@ impl DirectoryView {
     /// member has received.
     pub(crate) fn unread_journals(&self) -> Vec<NodeId> {
         let mut keepers = self.former_keepers();
-        if let Some(bucket) = self.bucket.get() {
+        if let Some(bucket) = &self.bucket {
             let finished = bucket.finished_journals.lock();
             keepers.retain(|keeper| !finished.contains(keeper));
         }
@@ -68,13 +68,13 @@ impl DirectoryView {
 
     /// Returns whether paths were made durable, but no keeper has a bucket any more.
     pub(crate) fn lacks_keeper(&self) -> bool {
-        let is_keeper = self.bucket.get().is_some() && self.acts_as_keeper(self.me);
+        let is_keeper = self.bucket.is_some() && self.acts_as_keeper(self.me);
         let has_durable_records = self.directory().has_durable_records();
         has_durable_records && !is_keeper && self.other_keepers_with_bucket().is_empty()
     }
 
     pub(crate) fn has_bucket(&self) -> bool {
-        self.bucket.get().is_some() || !self.other_keepers_with_bucket().is_empty()
+        self.bucket.is_some() || !self.other_keepers_with_bucket().is_empty()
     }
 
     /// Returns whether a node currently has the task of writing the bucket.
@@ -90,7 +90,7 @@ impl DirectoryView {
     /// Returns whether the bucket has a path: a keeper has said so, and this node has no reason to doubt it. This is
     /// not certain enough to justify deleting a local copy.
     pub(crate) fn is_durable(&self, cache: CacheId, hash: StorePathHash) -> bool {
-        let bucket = self.bucket.get();
+        let bucket = self.bucket.as_ref();
         // After a sign that the bucket has lost data, the local index of its contents must be refreshed first.
         self.may_be_durable(cache, hash)
             && bucket.is_none_or(|bucket| bucket.losses.is_index_current())
@@ -105,7 +105,7 @@ impl DirectoryView {
 
     /// Returns whether the index of the bucket lacks the path. It is consulted only while a loss is suspected.
     fn is_missing_in_bucket(&self, cache: CacheId, hash: StorePathHash) -> bool {
-        let Some(bucket) = self.bucket.get() else {
+        let Some(bucket) = &self.bucket else {
             return false;
         };
         bucket.losses.is_suspected()

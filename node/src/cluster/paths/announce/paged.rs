@@ -39,7 +39,7 @@ impl PagedAnnouncer<'_> {
         let caches = announcer.pending.read().caches().clone();
         let mut has_more = false;
         for (id, after) in caches {
-            let Some(cache) = announcer.local.caches.find_shared(&id) else {
+            let Some(cache) = announcer.context.local.caches.find_shared(&id) else {
                 continue;
             };
             let waiting = announcer.pending.read().len_of(id);
@@ -60,10 +60,14 @@ impl PagedAnnouncer<'_> {
         announce_pins: AnnouncePinsFn<'_>,
     ) -> Result<(), LogChangeError> {
         let announcer = self.announcer;
-        let rows = announcer.local.store.paths(&cache.name, after, PAGE_LEN)?;
+        let rows = announcer
+            .context
+            .local
+            .store
+            .paths(&cache.name, after, PAGE_LEN)?;
         let page: Vec<_> = rows.iter().map(|row| *row.info.path.hash()).collect();
         // A read-only member announces nothing, but may have a cursor that an older release has left.
-        if announcer.writer.may_write(cache.id) {
+        if announcer.context.log.may_write(cache.id) {
             announcer.repeat(cache, &page)?;
         }
         if after.is_none() {
@@ -100,10 +104,10 @@ impl PathAnnouncer {
 
     pub(crate) fn estimate_unpaged_paths_in(&self, id: CacheId) -> u64 {
         let after = self.pending.read().caches().get(&id).copied();
-        let (Some(after), Some(cache)) = (after, self.local.caches.find_shared(&id)) else {
+        let (Some(after), Some(cache)) = (after, self.context.local.caches.find_shared(&id)) else {
             return 0;
         };
-        let totals = self.local.store.totals(&cache.name);
+        let totals = self.context.local.store.totals(&cache.name);
         let paths = totals.map_or(0, |totals| totals.paths);
         // Hashes sort by their last bytes first, so the last two give the cursor's position out of 2^16.
         let position = |hash: StorePathHash| {

@@ -36,23 +36,23 @@ impl PathAnnouncer {
         if hashes.is_empty() {
             return Ok(());
         }
-        if self.writer.is_stuck() {
+        if self.context.log.is_stuck() {
             return Err(CommitError::TimedOut.into());
         }
         // The paths are cleared from the outbox, so that they are not announced later. Announcements in flight must
         // reach the log first, because they would survive a removal that does not name them.
         self.clear(cache.id, hashes);
-        self.writer.barrier().wait()?;
+        self.context.log.barrier().wait()?;
         let now = now();
         let mut dots = Vec::new();
         let mut by_time: BTreeMap<_, Vec<StorePathHash>> = BTreeMap::new();
         let mut versions = VersionsByPath::new();
         let mut reason = RemovalReason::Removed;
+        let view = &self.context.view;
         if let Some(kind) = quarantine {
             reason = RemovalReason::Quarantine;
             for hash in hashes {
-                let nars = self
-                    .view
+                let nars = view
                     .read(|directory, log| directory.versions_to_quarantine(log, cache.id, *hash));
                 versions.insert(*hash, nars?);
             }
@@ -62,13 +62,13 @@ impl PathAnnouncer {
             }
             // A checkpoint drops its author's earlier quarantine, so the new one repeats what those have listed.
             for (hash, nars) in &mut versions {
-                let earlier = self.view.directory().quarantined_versions(cache.id, *hash);
+                let earlier = view.directory().quarantined_versions(cache.id, *hash);
                 *nars = tags_to_list(kind, nars.iter().copied(), &earlier);
             }
         }
         for hash in hashes {
             // To cover the last push, `at` is that push's time if it is later than `now`. A tombstone has one time.
-            let (records, at) = self.view.records_to_remove((cache.id, *hash), now)?;
+            let (records, at) = view.records_to_remove((cache.id, *hash), now)?;
             dots.extend(records);
             by_time.entry(at).or_default().push(*hash);
         }
@@ -85,13 +85,14 @@ impl PathAnnouncer {
         cache: &SharedCache,
     ) -> Result<PendingCommit, LogChangeError> {
         let mut by_time: BTreeMap<_, Vec<StorePathHash>> = BTreeMap::new();
-        let quarantines = self.local.removals.quarantines(&cache.name);
+        let local = &self.context.local;
+        let quarantines = local.removals.quarantines(&cache.name);
         for (hash, at) in quarantines.map_err(CacheError::from)? {
-            if self.local.store.listed_path(&cache.name, &hash)?.is_none() {
+            if local.store.listed_path(&cache.name, &hash)?.is_none() {
                 by_time.entry(UnixTime(at)).or_default().push(hash);
             }
         }
-        let known = self.local.removals.quarantined_versions(&cache.name);
+        let known = local.removals.quarantined_versions(&cache.name);
         let mut versions = VersionsByPath::new();
         for (hash, known) in known.map_err(CacheError::from)? {
             versions.insert(hash, tags_to_list(QuarantineKind::Banned, [], &known));
@@ -101,8 +102,8 @@ impl PathAnnouncer {
 
     /// Saves the cluster's quarantines locally, so that they still apply after this node has left the cluster.
     pub(crate) fn save_quarantines(&self) -> io::Result<()> {
-        for cache in self.local.caches.shared() {
-            let directory = self.view.directory();
+        for cache in self.context.local.caches.shared() {
+            let directory = self.context.view.directory();
             let mut quarantines = QuarantineTimes::new();
             let mut versions = QuarantinedVersions::new();
             for hash in directory.all_known_paths(cache.id) {
@@ -113,10 +114,10 @@ impl PathAnnouncer {
                 }
             }
             drop(directory);
-            let removals = &self.local.removals;
+            let removals = &self.context.local.removals;
             // The store's reserved space lets this succeed on a full disk.
             let save = || removals.add_quarantines(&cache.name, &quarantines, &versions);
-            self.local.write_with_reserve(save)?;
+            self.context.local.write_with_reserve(save)?;
         }
         Ok(())
     }
@@ -143,7 +144,7 @@ impl PathAnnouncer {
                     paths: paths.to_vec(),
                     versions: path_versions,
                 });
-                commit.add(self.writer.append_for(cache, vec![record]));
+                commit.add(self.context.log.append_for(cache, vec![record]));
             }
         }
         commit
@@ -154,15 +155,15 @@ impl PathAnnouncer {
         for dots in dots.chunks(DOTS_PER_RECORD_MAX) {
             let dots = dots.to_vec();
             let record = Record::Remove(PathRemovalRecord { dots, reason });
-            commit.add(self.writer.append(vec![record]));
+            commit.add(self.context.log.append(vec![record]));
         }
         commit
     }
 
     /// Runs [`Self::finish_removal`] for every path whose removal may be incomplete.
     pub(crate) fn review_removals(&self) {
-        for cache in self.local.caches.shared() {
-            let paths = self.view.directory().removals_to_review(cache.id);
+        for cache in self.context.local.caches.shared() {
+            let paths = self.context.view.directory().removals_to_review(cache.id);
             for hash in paths {
                 self.finish_removal(cache.id, &hash);
             }
@@ -173,23 +174,23 @@ impl PathAnnouncer {
     /// hides them, so the path would come back when that expires. This also adds the tombstone that a removal in a log
     /// of 0.2.0 or older lacks. Without the right to write the cache, a node removes only its own records.
     pub(crate) fn finish_removal(&self, id: CacheId, hash: &StorePathHash) {
-        let stale = self.view.stale_renewals(id, hash);
-        let tombstones = self.view.missing_tombstone(id, hash);
+        let stale = self.context.view.stale_renewals(id, hash);
+        let tombstones = self.context.view.missing_tombstone(id, hash);
         if stale.is_empty() && tombstones.is_none() {
             return;
         }
-        let may_write = self.view.may_write(self.view.me, id);
+        let may_write = self.context.view.may_write(self.context.view.me, id);
         for record in stale {
-            if may_write || record.dot.node == self.view.me {
+            if may_write || record.dot.node == self.context.view.me {
                 self.remove_records(&[record.dot], record.reason).detach();
             }
         }
         if may_write
             && let Some(tombstones) = tombstones
-            && let Some(cache) = self.local.caches.find_shared(&id)
+            && let Some(cache) = self.context.local.caches.find_shared(&id)
         {
             let record = Record::Tombstones(tombstones);
-            self.writer.append_for(&cache, vec![record]).detach();
+            self.context.log.append_for(&cache, vec![record]).detach();
         }
     }
 
@@ -204,7 +205,8 @@ impl PathAnnouncer {
         let hash = row.info.path.hash();
         // Re-signing reads the row and writes it back under this lock, so it cannot restore the deleted row.
         let locks = cache.lifecycle.paths.lock(&[*hash]);
-        let Some(stored) = self.local.store.listed_path(&cache.name, hash)? else {
+        let local = &self.context.local;
+        let Some(stored) = local.store.listed_path(&cache.name, hash)? else {
             return Ok(true);
         };
         // A push writes the outbox and then looks up the row, so under this lock it is seen here or finds the row gone.
@@ -215,12 +217,12 @@ impl PathAnnouncer {
         {
             return Ok(false);
         }
-        let removed = self.local.store.remove(&cache.name, &[*hash]);
+        let removed = local.store.remove(&cache.name, &[*hash]);
         // A removed path must not be served even if its deletion fails, so the store then hides it.
         if removed.is_err() && *status == PathStatus::Removed {
-            self.local.store.withhold(&stored);
+            local.store.withhold(&stored);
         }
-        self.local.narinfos.invalidate(&(cache.serial, *hash));
+        local.narinfos.invalidate(&(cache.serial, *hash));
         removed?;
         drop(outbox);
         drop(locks);

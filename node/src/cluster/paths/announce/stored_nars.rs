@@ -5,6 +5,7 @@ use attic_p2p::record::{NarTag, Record};
 use attic_store::{NarHash, StoreError};
 
 use crate::caches::SharedCache;
+use crate::cluster::context::ClusterContext;
 use crate::cluster::paths::announce::PathAnnouncer;
 use crate::local_node::rows::for_each_row;
 
@@ -12,25 +13,26 @@ impl PathAnnouncer {
     /// Announces to the cache's readers that this node has a NAR.
     pub(crate) fn announce_nar(&self, cache: &SharedCache, nar: &NarHash) {
         let record = Record::Have(vec![NarTag::of(nar)]);
-        self.writer.append_for(cache, vec![record]).detach();
+        self.context.log.append_for(cache, vec![record]).detach();
     }
 
     /// Compares the store with this node's earlier announcements, and announces the NARs that were added or lost.
     ///
     /// **Errors**: the store cannot be read. Records that were already appended remain.
     pub(crate) fn announce_stored_nars(&self) -> Result<(), StoreError> {
-        let shared = self.local.caches.shared().into_iter();
+        let shared = self.context.local.caches.shared().into_iter();
         let (public, private): (Vec<_>, Vec<_>) = shared.partition(|cache| cache.settings.public);
+        let ClusterContext { view, log, .. } = &self.context;
         // NARs of public caches are announced once, to all members. A private cache's are encrypted with its key.
-        let announced = || self.view.directory().stored_by(self.view.me);
+        let announced = || view.directory().stored_by(view.me);
         for record in self.corrections(&public, announced)? {
-            self.writer.append(vec![record]).detach();
+            log.append(vec![record]).detach();
         }
-        let keys = &self.writer.keys;
+        let keys = &self.context.reader_keys;
         for cache in private.iter().filter(|cache| keys.has_key_for(cache.id)) {
-            let announced = || self.view.directory().stored_under(cache.id, self.view.me);
+            let announced = || view.directory().stored_under(cache.id, view.me);
             for record in self.corrections([cache], announced)? {
-                self.writer.append_for(cache, vec![record]).detach();
+                log.append_for(cache, vec![record]).detach();
             }
         }
         Ok(())
@@ -46,9 +48,9 @@ impl PathAnnouncer {
         let mut gone = announced();
         let mut stored = Vec::new();
         for cache in caches {
-            for_each_row(&self.local, cache, |row| {
+            for_each_row(&self.context.local, cache, |row| {
                 let nar = &row.info.nar_hash;
-                if !self.local.store.is_damaged(nar) {
+                if !self.context.local.store.is_damaged(nar) {
                     stored.push(NarTag::of(nar));
                 }
                 Ok(())

@@ -59,7 +59,7 @@ impl BucketCopyChecker {
     }
 
     pub(crate) fn is_bucket_unreachable(&self) -> bool {
-        self.context.view.bucket.get().is_some() && !self.is_bucket_reachable()
+        self.context.bucket.is_some() && !self.is_bucket_reachable()
     }
 
     /// Returns the paths among `hashes` that this node or a keeper has just found in the bucket. It starts no further
@@ -187,7 +187,7 @@ impl BucketCopyChecker {
     }
 
     fn is_bucket_reachable(&self) -> bool {
-        let bucket = self.context.view.bucket.get();
+        let bucket = self.context.bucket.as_ref();
         let failed_at = *self.failed_at.lock();
         bucket.is_some_and(|bucket| bucket.is_reachable())
             && failed_at.is_none_or(|at| at.elapsed() >= PAUSE_AFTER_FAILURE)
@@ -201,7 +201,7 @@ pub(crate) async fn find_in_bucket(
     paths: Vec<PathKey>,
     found_packs: &mut BTreeSet<PackId>,
 ) -> Result<BTreeSet<PathKey>, ReadError> {
-    let Some(bucket) = context.view.bucket.get() else {
+    let Some(bucket) = &context.bucket else {
         return Ok(BTreeSet::new());
     };
     let context = context.clone();

@@ -35,7 +35,7 @@ impl PathRetention {
         dropped: Option<&StorePath>,
     ) -> Result<(), LogChangeError> {
         let _guard = self.expiry_lock.lock();
-        let mut older = self.view.pins_named(cache.id, &pin.name);
+        let mut older = self.context.view.pins_named(cache.id, &pin.name);
         older.sort_by_key(|(dot, other)| Reverse((other.created_at, *dot)));
         let mut pin = to_log_pin(cache.id, pin);
         // The new pin must be the newest generation, regardless of other nodes' clocks.
@@ -48,7 +48,7 @@ impl PathRetention {
         let surplus = others.into_iter().skip(pin.keep.max(1) as usize - 1);
         let gone: Vec<RecordId> = surplus.chain(same).map(|(dot, _)| *dot).collect();
         let record = Record::Pin(pin);
-        self.writer.append_for(cache, vec![record]).wait()?;
+        self.context.log.append_for(cache, vec![record]).wait()?;
         self.withdraw(&gone).wait()?;
         Ok(self.copy_pins_to_store(cache.id)?)
     }
@@ -56,7 +56,7 @@ impl PathRetention {
     /// Withdraws all generations of a pin cluster-wide, even if the store then fails, and returns their number.
     pub(crate) fn unpin(&self, id: CacheId, name: &str) -> Result<usize, LogChangeError> {
         let _guard = self.expiry_lock.lock();
-        let mut pins = self.view.pins_named(id, name);
+        let mut pins = self.context.view.pins_named(id, name);
         // The newest generation goes last, so that no member briefly takes an older one for the current release.
         pins.sort_by_key(|(_, pin)| pin.created_at);
         let dots: Vec<RecordId> = pins.iter().map(|(dot, _)| *dot).collect();
@@ -68,20 +68,20 @@ impl PathRetention {
     fn withdraw(&self, dots: &[RecordId]) -> PendingCommit {
         let mut commit = PendingCommit::default();
         for dots in dots.chunks(PINS_PER_RECORD) {
-            commit.add(self.writer.append(vec![Record::Unpin(dots.to_vec())]));
+            commit.add(self.context.log.append(vec![Record::Unpin(dots.to_vec())]));
         }
         commit
     }
 
     /// Copies a cache's pins from the logs to the store. If that fails, the cache stays in `lagging_pins` for a retry.
     pub(crate) fn copy_pins_to_store(&self, id: CacheId) -> Result<(), StoreError> {
-        let Some(local) = self.local.caches.find_shared(&id) else {
+        let Some(local) = self.context.local.caches.find_shared(&id) else {
             return Ok(());
         };
         let mut lagging = self.lagging_pins.lock();
         if let Some(pins) = self.logged_pins(&local, None) {
             lagging.insert(id);
-            self.local.store.set_pins(&local.name, &pins)?;
+            self.context.local.store.set_pins(&local.name, &pins)?;
             self.invalidate_path_sets();
         }
         lagging.remove(&id);
@@ -98,14 +98,14 @@ impl PathRetention {
         let id = local.settings.shared_as?;
         if local.settings.left.is_some()
             || self.announcer.has_pending_pins(id)
-            || self.view.cache(id).is_none()
+            || self.context.view.cache(id).is_none()
         {
             return None;
         }
         let mut pins = BTreeMap::new();
         let logged = match name {
-            Some(name) => self.view.pins_named(id, name),
-            None => self.view.pins(id),
+            Some(name) => self.context.view.pins_named(id, name),
+            None => self.context.view.pins(id),
         };
         for (_, pin) in logged {
             let pin = to_store_pin(&local.name, pin);
@@ -126,7 +126,7 @@ impl PathRetention {
         let left_at = cache.settings.left.and_then(|left| left.at);
         for pin in self.unlogged_pins(cache)? {
             if left_at.is_some_and(|at| pin.created_at < at) || self.was_unpinned(cache, &pin) {
-                self.local.store.unpin_generation(pin)?;
+                self.context.local.store.unpin_generation(pin)?;
             }
         }
         self.invalidate_path_sets();
@@ -137,20 +137,20 @@ impl PathRetention {
     pub(crate) fn announce_pins(&self, cache: &SharedCache) -> Result<(), LogChangeError> {
         let mut unannounced = self.unlogged_pins(cache)?;
         unannounced.retain(|pin| !self.was_unpinned(cache, pin));
-        if unannounced.is_empty() || !self.writer.may_write(cache.id) {
+        if unannounced.is_empty() || !self.context.log.may_write(cache.id) {
             return Ok(());
         }
         let mut commit = PendingCommit::default();
         for pin in &unannounced {
             let record = Record::Pin(to_log_pin(cache.id, pin));
-            commit.add(self.writer.append_for(cache, vec![record]));
+            commit.add(self.context.log.append_for(cache, vec![record]));
         }
         Ok(commit.wait()?)
     }
 
     fn unlogged_pins(&self, cache: &SharedCache) -> Result<Vec<record::Pin>, StoreError> {
-        let logged = self.view.pins(cache.id);
-        let mut pins = self.local.store.pins(&cache.name)?;
+        let logged = self.context.view.pins(cache.id);
+        let mut pins = self.context.local.store.pins(&cache.name)?;
         pins.retain(|pin| {
             !logged
                 .iter()
@@ -161,7 +161,7 @@ impl PathRetention {
 
     fn was_unpinned(&self, cache: &SharedCache, pin: &record::Pin) -> bool {
         let pin = to_log_pin(cache.id, pin);
-        self.view.directory().was_unpinned(&pin)
+        self.context.view.directory().was_unpinned(&pin)
     }
 }
 

@@ -11,6 +11,7 @@ use attic_store::{CacheName, StoreError, StorePathHash};
 use thiserror::Error;
 
 use crate::caches::{Cache, SharedCache};
+use crate::cluster::context::ClusterContext;
 use crate::cluster::directory::view::PathKey;
 use crate::cluster::log_writer::PendingCommit;
 use crate::cluster::paths::retention::{PathRetention, RetentionReason};
@@ -30,18 +31,18 @@ impl PathRetention {
         // The lock blocks local pinning. Another node that pins concurrently re-announces the removed paths.
         let _guard = self.expiry_lock.lock();
         let mut uses = PathUseGraph::default();
-        self.view.for_each_use(cache.id, |path| {
+        self.context.view.for_each_use(cache.id, |path| {
             uses.insert(path.hash, path.used_at.0, path.references);
         })?;
-        for_each_row(&self.local, cache, |row| {
-            let used_at = self.local.store.accessed_at(row)?;
+        for_each_row(&self.context.local, cache, |row| {
+            let used_at = self.context.local.store.accessed_at(row)?;
             if used_at >= before {
                 let references = row.info.references.iter().map(|path| *path.hash());
                 uses.insert(*row.info.path.hash(), used_at, references);
             }
             Ok(())
         })?;
-        let pins = self.view.pins(cache.id);
+        let pins = self.context.view.pins(cache.id);
         let pins = pins.iter().map(|(_, pin)| *pin.path.hash());
         // The cache's scope says whether a use also protects the paths that the used one references.
         let unused = uses.unused_since(before, cache.settings.scope(), pins);
@@ -54,7 +55,7 @@ impl PathRetention {
             let mut record_ids = Vec::new();
             for hash in hashes {
                 // A path that was pushed since the scan is spared, even if the record of that push is not logged yet.
-                let path = self.view.path_use(cache.id, hash)?;
+                let path = self.context.view.path_use(cache.id, hash)?;
                 if let Some(path) = path
                     && path.used_at.0 < before
                     && !self.announcer.is_pending(cache.id, hash)
@@ -81,17 +82,18 @@ impl PathRetention {
         &self,
         is_due: impl Fn(&Cache, Duration) -> bool,
     ) -> Result<(), ExpireError> {
-        for cache in self.local.caches.shared() {
+        let local = &self.context.local;
+        for cache in local.caches.shared() {
             if let Some(period) =
-                retention_period(&self.local, &cache).filter(|period| is_due(&cache, *period))
+                retention_period(local, &cache).filter(|period| is_due(&cache, *period))
             {
-                let caches = &self.local.caches;
+                let caches = &local.caches;
                 let seen = caches.record_period(&cache.name, period.as_secs(), unix_now());
                 seen.map_err(LogChangeError::Cache)?;
-                for_each_page(&self.local, &cache, |page| {
+                for_each_page(local, &cache, |page| {
                     let mut uses = Vec::new();
                     for row in page {
-                        uses.push((*row.info.path.hash(), self.local.store.accessed_at(row)?));
+                        uses.push((*row.info.path.hash(), local.store.accessed_at(row)?));
                     }
                     self.announce_uses(&cache, period, uses)
                         .map(PendingCommit::detach)
@@ -106,8 +108,8 @@ impl PathRetention {
     pub(crate) fn announce_unstored_uses(&self) -> Result<(), ExpireError> {
         let pending = self.unstored_uses.lock().clone();
         let mut commit = PendingCommit::default();
-        for cache in self.local.caches.shared() {
-            if let Some(period) = retention_period(&self.local, &cache) {
+        for cache in self.context.local.caches.shared() {
+            if let Some(period) = retention_period(&self.context.local, &cache) {
                 let of_cache = pending.iter().filter(|((id, _), _)| *id == cache.id);
                 let uses = of_cache.map(|((_, hash), at)| (*hash, *at)).collect();
                 commit.add(self.announce_uses(&cache, period, uses)?);
@@ -132,7 +134,8 @@ impl PathRetention {
     ) -> Result<PendingCommit, ExpireError> {
         let gap = touch_interval(period).as_secs();
         let now = unix_now();
-        let clock_behind = self.view.time_of_use(now) - now;
+        let ClusterContext { view, log, .. } = &self.context;
+        let clock_behind = view.time_of_use(now) - now;
         let mut hours = BTreeMap::<u32, Vec<PathTag>>::new();
         for (hash, used_at) in uses {
             // A use that is dated after a clock that is behind was noted while that clock was still right.
@@ -142,8 +145,8 @@ impl PathRetention {
                 used_at.min(now + clock_behind)
             };
             let is_new = |known: u64| used_at >= known.saturating_add(gap);
-            if is_new(self.view.touched_at(cache.id, &hash).0)
-                && let Some(known) = self.view.path_use(cache.id, &hash)?
+            if is_new(view.touched_at(cache.id, &hash).0)
+                && let Some(known) = view.path_use(cache.id, &hash)?
                 && is_new(known.used_at.0)
             {
                 let hour = u32::try_from(used_at / HOUR.as_secs()).unwrap_or(u32::MAX);
@@ -158,7 +161,7 @@ impl PathRetention {
                     hour,
                     paths: paths.to_vec(),
                 };
-                commit.add(self.writer.append_for(cache, vec![Record::Touch(touch)]));
+                commit.add(log.append_for(cache, vec![Record::Touch(touch)]));
             }
         }
         Ok(commit)
@@ -167,7 +170,7 @@ impl PathRetention {
     /// Records that a client has read a path that is not stored. This never blocks.
     pub(crate) fn record_read(&self, cache: &Cache, hash: StorePathHash) {
         if let Some(id) = cache.settings.shared_as
-            && retention_period(&self.local, cache).is_some()
+            && retention_period(&self.context.local, cache).is_some()
         {
             self.record_unstored_use((id, hash), unix_now());
             self.unstored_read.notify_one();
@@ -176,14 +179,14 @@ impl PathRetention {
 
     /// Records the last local use of a path about to be evicted. Peers would otherwise expire it early.
     pub(crate) fn save_use(&self, cache: &CacheName, hash: &StorePathHash) {
-        let local = &self.local;
+        let local = &self.context.local;
         if let Some(cache) = local.caches.find(cache.as_str())
             && let Some(id) = cache.settings.shared_as
             && let Some(period) = retention_period(local, &cache)
             && let Ok(Some(row)) = local.store.path(&cache.name, hash)
             && let Ok(used_at) = local.store.accessed_at(&row)
         {
-            let known = self.view.touched_at(id, hash).0;
+            let known = self.context.view.touched_at(id, hash).0;
             if used_at >= known.saturating_add(touch_interval(period).as_secs()) {
                 self.record_unstored_use((id, *hash), used_at);
             }
@@ -199,8 +202,8 @@ impl PathRetention {
 
     /// Returns whether a member has announced a read within the retention period, or there is no period.
     pub(crate) fn is_read_elsewhere(&self, cache: &SharedCache, hash: &StorePathHash) -> bool {
-        let read_at = self.view.touched_at(cache.id, hash).0;
-        retention_period(&self.local, cache)
+        let read_at = self.context.view.touched_at(cache.id, hash).0;
+        retention_period(&self.context.local, cache)
             .is_none_or(|period| unix_now().saturating_sub(read_at) < period.as_secs())
     }
 
@@ -216,7 +219,8 @@ impl PathRetention {
         if has_pin_copy_failed {
             self.copy_pins_to_store(cache.id)?;
         }
-        if reason == RetentionReason::Pin && self.local.store.pins(&cache.name)?.is_empty() {
+        let local = &self.context.local;
+        if reason == RetentionReason::Pin && local.store.pins(&cache.name)?.is_empty() {
             return Ok(false);
         }
         // One scan of the store serves many calls. Its set lists the pinned paths for `Pin`, but the unused ones for
@@ -228,7 +232,7 @@ impl PathRetention {
         if let Some((_, paths)) = path_sets.get(&(cache.id, reason)) {
             return Ok(is_needed(paths));
         }
-        let before = match (reason, retention_period(&self.local, cache)) {
+        let before = match (reason, retention_period(local, cache)) {
             // The period needs no margin for late touches, since the record that restores a path also has its last use.
             (RetentionReason::Use, Some(period)) => unix_now().saturating_sub(period.as_secs()),
             (RetentionReason::Use, None) => 0,
@@ -236,11 +240,11 @@ impl PathRetention {
             (RetentionReason::Pin, _) => u64::MAX,
         };
         let scope = cache.settings.scope();
-        let unused = self.local.store.unused_since(&cache.name, before, scope)?;
+        let unused = local.store.unused_since(&cache.name, before, scope)?;
         let mut paths: HashSet<StorePathHash> = unused.paths.into_iter().collect();
         if reason == RetentionReason::Pin {
             let unpinned = std::mem::take(&mut paths);
-            for_each_row(&self.local, cache, |row| {
+            for_each_row(local, cache, |row| {
                 let hash = row.info.path.hash();
                 if !unpinned.contains(hash) {
                     paths.insert(*hash);

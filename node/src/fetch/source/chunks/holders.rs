@@ -17,13 +17,14 @@ use crate::caches::announced_nar::AnnouncedNar;
 use crate::cluster::context::ClusterContext;
 use crate::cluster::directory::events::{ClusterEvent, EventSubscription};
 use crate::cluster::exchange::bucket::BUCKET;
+use crate::cluster::member::Member;
 use crate::cluster::provenance::NarProvenance;
 use crate::cluster::requests::delta_bases::{BaseCandidate, choose_base, find_candidates};
 use crate::cluster::requests::finder::PathFinder;
 use crate::fetch::download::chunk_map::ChunkMap;
 use crate::fetch::source::chunks::slow_holders::SlowHolderDetector;
 use crate::fetch::source::deltas::DeltaDecoder;
-use crate::local_node::LocalNode;
+use crate::fetch::source::queue_positions::QueuePositions;
 use crate::sys::task::blocking;
 
 /// A chunk transfer's view of the cluster. Its methods are called often, and do not block unless they say so.
@@ -81,18 +82,25 @@ pub(crate) trait HolderLookup: Send + Sync + 'static {
 
 /// Looks up the holders of a NAR in the cluster's directory.
 pub(crate) struct ClusterHolders {
-    pub(crate) local: Arc<LocalNode>,
-    pub(crate) context: ClusterContext,
-    pub(crate) slow_holders: SlowHolderDetector,
-    pub(crate) finder: Arc<PathFinder>,
+    context: ClusterContext,
+    slow_holders: SlowHolderDetector,
+    finder: Arc<PathFinder>,
     /// Decides which caches are entitled to a NAR's bytes, so that shared chunks cannot leak private data.
-    pub(crate) provenance: Arc<NarProvenance>,
-    pub(crate) bucket: Option<Arc<SharedBucket>>,
+    provenance: Arc<NarProvenance>,
 }
 
 impl ClusterHolders {
+    pub(crate) fn new(member: &Member, queues: Arc<QueuePositions>) -> Self {
+        Self {
+            context: member.context.clone(),
+            slow_holders: SlowHolderDetector::new(member.context.clone(), queues),
+            finder: Arc::clone(&member.finder),
+            provenance: Arc::clone(&member.provenance),
+        }
+    }
+
     fn readable_bucket(&self) -> Option<&Arc<SharedBucket>> {
-        let bucket = self.bucket.as_ref();
+        let bucket = self.context.bucket.as_ref();
         bucket.filter(|bucket| bucket.is_worth_reading() && !bucket.is_index_deferred())
     }
 
@@ -112,11 +120,11 @@ impl ClusterHolders {
         peers: Vec<NodeId>,
     ) -> Option<BaseCandidate> {
         let candidates = find_candidates(&self.context, nar.cache, &self.path_of(nar)?, peers);
-        let has_nar =
-            |peer, info: &PathInfo| self.context.view.holders(&info.nar_hash).contains(&peer);
+        let ClusterContext { local, view, .. } = &self.context;
+        let has_nar = |peer, info: &PathInfo| view.holders(&info.nar_hash).contains(&peer);
         let chunk_ids: HashSet<ChunkId> = map.ids().into_iter().collect();
         let shared_chunks = |candidate: &BaseCandidate| {
-            let Ok(Some(manifest)) = self.local.store.manifest(&candidate.info.nar_hash) else {
+            let Ok(Some(manifest)) = local.store.manifest(&candidate.info.nar_hash) else {
                 return 0;
             };
             let chunks = manifest.chunks().iter();
@@ -149,7 +157,7 @@ impl HolderLookup for ClusterHolders {
         // With a bucket, a peer at any distance may save a download from it. Otherwise only local peers can beat the
         // nearest holder: wired ones if it is crowded, also wireless ones if it is far, and none if it is `Lan`.
         let farthest = match holders.iter().map(|(_, tier)| *tier).min() {
-            _ if self.bucket.is_some() => SourceTier::Wan,
+            _ if self.context.bucket.is_some() => SourceTier::Wan,
             Some(SourceTier::Crowded) => SourceTier::Lan,
             Some(nearest) if nearest.is_far() => SourceTier::Wireless,
             Some(_) | None => return Vec::new(),
@@ -169,7 +177,7 @@ impl HolderLookup for ClusterHolders {
             }
             let delegate = self.context.find_bucket_delegate(&nar).await;
             if delegate.is_none()
-                && let Some(bucket) = &self.bucket
+                && let Some(bucket) = &self.context.bucket
             {
                 bucket.request_index();
             }
@@ -178,7 +186,7 @@ impl HolderLookup for ClusterHolders {
     }
 
     fn is_any_awaited(&self, nar: &AnnouncedNar, delegates: &BTreeSet<NodeId>) -> bool {
-        if let Some(bucket) = &self.bucket
+        if let Some(bucket) = &self.context.bucket
             && delegates.contains(&BUCKET)
             && bucket.reachability() == Reachability::Awaited
         {
@@ -197,7 +205,7 @@ impl HolderLookup for ClusterHolders {
 
     fn tier(&self, node: &NodeId) -> Option<SourceTier> {
         if *node == BUCKET {
-            return self.bucket.as_ref().map(|_| SourceTier::Origin);
+            return self.context.bucket.as_ref().map(|_| SourceTier::Origin);
         }
         self.context.source_tier(node)
     }
@@ -211,11 +219,11 @@ impl HolderLookup for ClusterHolders {
     }
 
     fn seed(&self, nar: &AnnouncedNar, lease: &Lease, chunks: &[ChunkId]) {
-        if self.local.nix_store.is_shared()
-            && let Some(cache) = self.local.caches.find_shared(&nar.cache)
+        if self.context.local.nix_store.is_shared()
+            && let Some(cache) = self.context.local.caches.find_shared(&nar.cache)
             && let Some(path) = self.path_of(nar)
         {
-            self.local.seed(&cache, &path, lease, chunks);
+            self.context.local.seed(&cache, &path, lease, chunks);
         }
     }
 
@@ -226,7 +234,7 @@ impl HolderLookup for ClusterHolders {
         peers: Vec<NodeId>,
     ) -> BoxFuture<'static, Option<DeltaDecoder>> {
         Box::pin(async move {
-            let local = Arc::clone(&self.local);
+            let local = Arc::clone(&self.context.local);
             let chosen = blocking(move || self.choose_base(&nar, &map, peers)).await?;
             DeltaDecoder::open(&local, chosen).await
         })

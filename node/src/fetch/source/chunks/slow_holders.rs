@@ -14,17 +14,19 @@ use attic_p2p::ids::NodeId;
 use attic_p2p::link_speed::LinkSpeed;
 
 use crate::cluster::context::ClusterContext;
-use crate::cluster::exchange::ChunkExchange;
 use crate::fetch::source::queue_positions::QueuePositions;
 
 /// Ranks slow wired holders after wireless ones. `ClusterHolders` calls it for each NAR, and it never blocks.
-pub(crate) struct SlowHolderDetector {
-    pub(crate) context: ClusterContext,
-    pub(crate) exchange: ChunkExchange,
-    pub(crate) queues: Arc<QueuePositions>,
+pub(super) struct SlowHolderDetector {
+    context: ClusterContext,
+    queues: Arc<QueuePositions>,
 }
 
 impl SlowHolderDetector {
+    pub(super) fn new(context: ClusterContext, queues: Arc<QueuePositions>) -> Self {
+        Self { context, queues }
+    }
+
     /// Moves a wired (`Lan`) holder to the tier `Site`, which ranks after `Wireless`, if it would be slow even if it
     /// served only this node, and wireless members are much faster or not measured yet.
     pub(super) fn adjust_tiers(&self, holders: &mut [(NodeId, SourceTier)]) {
@@ -37,7 +39,7 @@ impl SlowHolderDetector {
         let rivals = LazyCell::new(|| self.wireless_speeds());
         let now = Instant::now();
         for (node, tier) in holders {
-            let speed = self.exchange.speed(node).unwrap_or_default();
+            let speed = self.context.exchange.speed(node).unwrap_or_default();
             // The test with one recipient comes first, so that a fast holder is never queried for its count.
             if *tier == SourceTier::Lan
                 && speed.is_outrun(1, Vec::new, now)
@@ -56,7 +58,7 @@ impl SlowHolderDetector {
             .source_tiers(&self.context.connected())
             .iter()
             .filter(|(_, tier)| *tier == SourceTier::Wireless)
-            .filter_map(|(node, _)| self.exchange.speed(node))
+            .filter_map(|(node, _)| self.context.exchange.speed(node))
             .collect()
     }
 }

@@ -16,7 +16,7 @@ use attic_p2p::link_speed::TransferSample;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::context::ClusterContext;
-use crate::cluster::exchange::{BanCause, ChunkExchange};
+use crate::cluster::exchange::BanCause;
 use crate::cluster::network::nix_store_query::{NixStoreQuery, NixStoreReply};
 use crate::fetch::source::nix_stores::progress::PieceProgress;
 use crate::fetch::source::nix_stores::window::{PiecePermit, PieceWindow};
@@ -28,8 +28,6 @@ pub(super) struct MemberStoreLink {
     pub(super) node: NodeId,
     pub(super) window: Arc<PieceWindow>,
     context: ClusterContext,
-    /// Keeps the bans, speeds and traffic counters of all peers.
-    exchange: ChunkExchange,
     link: PeerLink,
     /// Counts the pieces, of all members, that have been in flight for longer than [`LATE_AFTER`].
     late_pieces: Arc<AtomicUsize>,
@@ -39,7 +37,6 @@ impl MemberStoreLink {
     pub(super) fn new(
         node: NodeId,
         context: ClusterContext,
-        exchange: ChunkExchange,
         late_pieces: Arc<AtomicUsize>,
     ) -> Self {
         Self {
@@ -47,19 +44,20 @@ impl MemberStoreLink {
             window: Arc::default(),
             link: context.network.link(node),
             context,
-            exchange,
             late_pieces,
         }
     }
 
     pub(super) fn is_banned(&self) -> bool {
-        self.exchange.is_banned(&self.node)
+        self.context.exchange.is_banned(&self.node)
     }
 
     /// Bans the only sender of a wrong NAR. It has hashed its copy before sending, so damage cannot be the cause.
     pub(super) fn ban(&self) {
         let why = "it sent a wrong NAR from its Nix store";
-        self.exchange.ban(self.node, BanCause::WrongBytes, why);
+        self.context
+            .exchange
+            .ban(self.node, BanCause::WrongBytes, why);
     }
 
     /// An unknown distance counts as `Wan`.
@@ -73,12 +71,12 @@ impl MemberStoreLink {
     }
 
     pub(super) fn is_slow(&self) -> bool {
-        self.exchange.is_slow(&self.node)
+        self.context.exchange.is_slow(&self.node)
     }
 
     /// Estimates how long a piece would take if it were requested now.
     pub(super) fn piece_time(&self) -> Duration {
-        let speed = self.exchange.speed(&self.node).unwrap_or_default();
+        let speed = self.context.exchange.speed(&self.node).unwrap_or_default();
         let expected = match speed.rate() {
             Some(_) => speed.time_for(self.window.bytes_in_flight() + PIECE_LEN),
             None => UNMEASURED_PIECE_TIME,
@@ -89,7 +87,7 @@ impl MemberStoreLink {
     /// Returns how long a lookup waits while the link makes no progress. `PeerLink` allows time to resend one lost
     /// packet, and this timeout adds time for a second one, because Nix would build the path after a miss.
     pub(super) fn lookup_timeout(&self) -> Duration {
-        let deadline = self.context.local.config.cluster.deadline;
+        let deadline = self.context.lookup_deadline();
         deadline.max(LOOKUP_TIMEOUT_MIN + 4 * self.round_trip())
     }
 
@@ -104,7 +102,7 @@ impl MemberStoreLink {
     fn may_line_be_full(&self) -> bool {
         !self.window.is_empty()
             || self.late_pieces.load(Relaxed) > 0
-            || self.exchange.links().is_congested()
+            || self.context.exchange.links().is_congested()
     }
 
     pub(super) fn reachability(&self) -> Reachability {
@@ -171,7 +169,10 @@ impl MemberStoreLink {
                 ),
                 requested_at,
             };
-            self.exchange.traffic().add_received(self.node, sample.len);
+            self.context
+                .exchange
+                .traffic()
+                .add_received(self.node, sample.len);
             self.link.measure(sample);
             permit.record_reply(self.round_trip());
         }

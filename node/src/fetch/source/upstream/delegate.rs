@@ -20,12 +20,10 @@ use tokio::sync::mpsc::Sender;
 use tokio::time::timeout;
 
 use crate::caches::Cache;
-use crate::cluster::context::ClusterContext;
 use crate::cluster::directory::events::ClusterEvent;
+use crate::cluster::member::Member;
 use crate::cluster::network::query::NarPullRequest;
-use crate::cluster::paths::planner::PathPlanner;
-use crate::cluster::requests::finder::PathFinder;
-use crate::cluster::requests::pull::{NarPullParams, PullClient, PullTimeLimits};
+use crate::cluster::requests::pull::{NarPullParams, PullTimeLimits};
 use crate::fetch::download::publish::{PathToPublish, PublicationKind};
 use crate::sys::clock::unix_now;
 use crate::sys::expiring_map::{ExpiringMap, expiring_map};
@@ -33,10 +31,7 @@ use crate::sys::pipe::PipeMessage;
 
 /// Chooses the delegates for each upstream transfer. It exists only while the node is in a cluster.
 pub(crate) struct DelegateFinder {
-    context: ClusterContext,
-    pulls: Arc<PullClient>,
-    planner: Arc<PathPlanner>,
-    finder: Arc<PathFinder>,
+    member: Arc<Member>,
     /// The peers that are skipped for a cache, because they have no upstream for it or failed to deliver.
     skipped: Mutex<ExpiringMap<(NodeId, CacheId), ()>>,
 }
@@ -51,17 +46,9 @@ pub(super) struct DownloadDelegate {
 }
 
 impl DelegateFinder {
-    pub(crate) fn new(
-        context: ClusterContext,
-        pulls: Arc<PullClient>,
-        planner: Arc<PathPlanner>,
-        finder: Arc<PathFinder>,
-    ) -> Self {
+    pub(crate) fn new(member: Arc<Member>) -> Self {
         Self {
-            context,
-            pulls,
-            planner,
-            finder,
+            member,
             skipped: Mutex::new(expiring_map(SKIPPED_FOR, SKIPPED_MAX)),
         }
     }
@@ -75,7 +62,7 @@ impl DelegateFinder {
         direct: Option<Duration>,
         running: u32,
     ) -> VecDeque<DownloadDelegate> {
-        let context = &self.context;
+        let context = &self.member.context;
         let key = (cache, *info.path.hash());
         // The candidates are unpaused peers on the LAN (cable or Wi-Fi) that may read the path, which could be private.
         let mut nodes = context.audience(key, context.sources_within(SourceTier::Wireless));
@@ -115,11 +102,11 @@ impl DelegateFinder {
     ) -> Option<PathToPublish> {
         let id = cache.settings.shared_as?;
         let hash = *info.path.hash();
-        let events = &self.context.events;
+        let events = &self.member.context.events;
         let mut changes = events.subscribe(ClusterEvent::DirectoryApplied);
         let find = async {
             loop {
-                if let Ok(record) = self.finder.find_path(id, hash).await {
+                if let Ok(record) = self.member.finder.find_path(id, hash).await {
                     return record;
                 }
                 changes.next().await;
@@ -132,8 +119,7 @@ impl DelegateFinder {
             kind: PublicationKind::Replica {
                 used_at: unix_now(),
                 record,
-                planner: Arc::clone(&self.planner),
-                finder: Arc::clone(&self.finder),
+                member: Arc::clone(&self.member),
             },
         })
     }
@@ -142,7 +128,7 @@ impl DelegateFinder {
 impl DownloadDelegate {
     /// Avoids the peer for a while. That is not needed after an outage, which the peer's own record covers.
     pub(super) fn skip(&self) {
-        if !self.finder.context.is_reachable(self.node) {
+        if !self.finder.member.context.is_reachable(self.node) {
             return;
         }
         let mut skipped = self.finder.skipped.lock();
@@ -170,7 +156,7 @@ impl DownloadDelegate {
             received,
             time_limit: Some(self.time_limit),
         };
-        self.finder.pulls.pull_nar(nar).await
+        self.finder.member.context.pull_nar(nar).await
     }
 }
 

@@ -31,6 +31,7 @@ use tokio::time::sleep;
 use crate::api::bucket::{BucketGcReply, BucketGcRequest, PackTotals};
 use crate::bucket::clock::{server_time, unix_time};
 use crate::bucket::{SharedBucket, fan_out, keys, list_journals};
+use crate::cluster::context::ClusterContext;
 use crate::cluster::directory::view::{PathKey, key_of};
 use crate::cluster::membership::members::now;
 use crate::jobs::bucket::backlog::WriteError;
@@ -63,112 +64,80 @@ pub(crate) enum CollectError {
     PacksRemain(usize),
 }
 
-/// Runs a collection. The records in `assumed_dead` count as removed, so that a dry run can predict expiry's effect.
-pub(super) async fn collect(
-    writer: &Arc<BucketUploader>,
-    journals: &mut JournalCache,
-    request: BucketGcRequest,
-    assumed_dead: HashSet<RecordId>,
-) -> Result<BucketGcReply, CollectError> {
-    let bucket = &writer.bucket;
-    // `journal_logs` copies all new segments to this keeper's journal, and returns false if that is not open yet.
-    let is_ready = writer.context.is_keeper() && (request.dry_run || writer.journal_logs().await?);
-    if !is_ready {
-        return Err(CollectError::NotReady);
-    }
-    let run = CollectionRun {
-        writer,
-        bucket,
-        request,
-        gone: assumed_dead,
-    };
-    let (condemned_by_others, collector) = run.read_all_condemnations().await?;
-    run.read_journals(journals).await?;
-    let mut plan = run.plan(journals, &condemned_by_others).await?;
-    // Packs that are marked as damaged count as lost. If some prove intact on another read, the plan is out of date.
-    if !request.dry_run && has_lost_packs(&plan) && bucket.clear_intact_packs().await? > 0 {
-        plan = run.plan(journals, &condemned_by_others).await?;
-    }
-    if !request.dry_run {
-        // The plan relies on records that remove paths, which must survive the loss of this node.
-        writer.journal_logs().await?;
-    }
-    let mut reply = summarize(&plan);
-    let mut lost = Vec::new();
-    let mut deletable = run.update_grace_periods(&plan, &mut reply)?;
-    if !request.dry_run {
-        if plan.to_delete().is_err() {
-            // A safety check has failed. Nothing new is condemned, but earlier deletions were safe, and are finished.
-            deletable.clear();
-        }
-        run.drive(collector, deletable, &plan, journals, &mut reply)
-            .await?;
-        if plan.abort_reasons.is_empty() {
-            reply.rewritten = run.rewrite_sparse(&plan, journals).await?;
-        } else if has_lost_packs(&plan) {
-            (reply.healed, lost) = run.repair(&plan).await?;
-        }
-        run.delete_outdated().await?;
-    }
-    reply.dry_run = request.dry_run;
-    let stops = plan.abort_reasons.iter();
-    reply.stops = stops.map(|stop| describe_abort(stop, &lost)).collect();
-    reply.keeps_versions = bucket.remote.health().keeps_versions;
-    Ok(reply)
-}
-
-/// Returns the durable paths that need a pack which is gone or damaged. It changes nothing in the bucket.
-pub(super) async fn find_broken_paths(
-    writer: &Arc<BucketUploader>,
-    journals: &mut JournalCache,
-) -> Result<Vec<PathKey>, CollectError> {
-    let run = CollectionRun {
-        writer,
-        bucket: &writer.bucket,
-        request: BucketGcRequest::default(),
-        gone: HashSet::new(),
-    };
-    run.read_journals(journals).await?;
-    let plan = run.plan(journals, &[]).await?;
-    let paths = run.paths(plan.broken, &[RecordLiveness::Durable], usize::MAX);
-    Ok(paths.await.into_keys().collect())
-}
-
-/// Describes why nothing was condemned, with a hint if the user can do something about it.
-fn describe_abort(stop: &StopReason, lost: &[StorePath]) -> String {
-    match stop {
-        StopReason::TooMany { .. } => format!("{stop}: if that is right, `gc --force`"),
-        StopReason::Lost { .. } if !lost.is_empty() => {
-            let names = lost.iter().take(LOST_NAMED_MAX).map(StorePath::to_string);
-            let named = names.collect::<Vec<_>>().join(", ");
-            let more = match lost.len().saturating_sub(LOST_NAMED_MAX) {
-                0 => String::new(),
-                more => format!(" and {more} more"),
-            };
-            format!(
-                "{stop}, and no node that answers has a copy of {named}{more}: push that again, or remove it"
-            )
-        }
-        StopReason::Damaged { .. } | StopReason::ClockSkew { .. } | StopReason::Lost { .. } => {
-            stop.to_string()
-        }
-    }
-}
-
-fn has_lost_packs(plan: &CollectionPlan) -> bool {
-    let mut stops = plan.abort_reasons.iter();
-    stops.any(|stop| matches!(stop, StopReason::Lost { .. }))
-}
-
-/// The inputs of one collection. The records in `gone` count as dead even if they are still live in the logs.
-struct CollectionRun<'a> {
-    writer: &'a Arc<BucketUploader>,
-    bucket: &'a Arc<SharedBucket>,
-    request: BucketGcRequest,
-    gone: HashSet<RecordId>,
+/// The inputs of one collection. The records in `gone` count as dead even if they are still live in the logs, so that a
+/// dry run can predict expiry's effect.
+pub(super) struct CollectionRun<'a> {
+    pub(super) context: &'a ClusterContext,
+    pub(super) bucket: &'a Arc<SharedBucket>,
+    pub(super) uploader: &'a Arc<BucketUploader>,
+    pub(super) request: BucketGcRequest,
+    pub(super) gone: HashSet<RecordId>,
 }
 
 impl CollectionRun<'_> {
+    /// Runs a collection.
+    pub(super) async fn collect(
+        &self,
+        journals: &mut JournalCache,
+    ) -> Result<BucketGcReply, CollectError> {
+        let Self {
+            context,
+            bucket,
+            uploader,
+            request,
+            ..
+        } = self;
+        // `journal_logs` copies all new segments to this keeper's journal, and returns false if that is not open yet.
+        let is_ready = context.is_keeper() && (request.dry_run || uploader.journal_logs().await?);
+        if !is_ready {
+            return Err(CollectError::NotReady);
+        }
+        let (condemned_by_others, collector) = self.read_all_condemnations().await?;
+        self.read_journals(journals).await?;
+        let mut plan = self.plan(journals, &condemned_by_others).await?;
+        // Packs that are marked as damaged count as lost. If some prove intact when read again, the plan is stale.
+        if !request.dry_run && has_lost_packs(&plan) && bucket.clear_intact_packs().await? > 0 {
+            plan = self.plan(journals, &condemned_by_others).await?;
+        }
+        if !request.dry_run {
+            // The plan relies on records that remove paths, which must survive the loss of this node.
+            uploader.journal_logs().await?;
+        }
+        let mut reply = summarize(&plan);
+        let mut lost = Vec::new();
+        let mut deletable = self.update_grace_periods(&plan, &mut reply)?;
+        if !request.dry_run {
+            if plan.to_delete().is_err() {
+                // A safety check has failed. Nothing new is condemned, but the earlier, safe deletions are finished.
+                deletable.clear();
+            }
+            self.drive(collector, deletable, &plan, journals, &mut reply)
+                .await?;
+            if plan.abort_reasons.is_empty() {
+                reply.rewritten = self.rewrite_sparse(&plan, journals).await?;
+            } else if has_lost_packs(&plan) {
+                (reply.healed, lost) = self.repair(&plan).await?;
+            }
+            self.delete_outdated().await?;
+        }
+        reply.dry_run = request.dry_run;
+        let stops = plan.abort_reasons.iter();
+        reply.stops = stops.map(|stop| describe_abort(stop, &lost)).collect();
+        reply.keeps_versions = bucket.remote.health().keeps_versions;
+        Ok(reply)
+    }
+
+    /// Returns the durable paths that need a pack which is gone or damaged. It changes nothing in the bucket.
+    pub(super) async fn find_broken_paths(
+        &self,
+        journals: &mut JournalCache,
+    ) -> Result<Vec<PathKey>, CollectError> {
+        self.read_journals(journals).await?;
+        let plan = self.plan(journals, &[]).await?;
+        let paths = self.paths(plan.broken, &[RecordLiveness::Durable], usize::MAX);
+        Ok(paths.await.into_keys().collect())
+    }
+
     /// Returns the packs that other keepers have condemned, and a collector that resumes this keeper's last run.
     async fn read_all_condemnations(&self) -> Result<(Vec<PackId>, Collector), CollectError> {
         let keys = keys(&*self.bucket.remote, CONDEMNATIONS).await?;
@@ -179,7 +148,7 @@ impl CollectionRun<'_> {
             for key in newest.keys {
                 sets.push(read_condemnations(self.bucket, &keeper, key).await?);
             }
-            if keeper == self.writer.context.me {
+            if keeper == self.context.me {
                 own = Collector::resume(newest.version, &sets);
             } else {
                 others.extend(sets.iter().flat_map(Condemnations::packs));
@@ -211,8 +180,8 @@ impl CollectionRun<'_> {
             self.record_segments(journals, entry, unix_time(modified));
             journals.read_keys.insert(key);
         }
-        let view = &self.writer.context.view;
-        journals.missing.apply(view, &self.writer.log).await;
+        let view = &self.context.view;
+        journals.missing.apply(view, &self.context.log).await;
         Ok(())
     }
 
@@ -223,7 +192,7 @@ impl CollectionRun<'_> {
         entry: JournalEntry,
         written_at: UnixTime,
     ) {
-        let view = &self.writer.context.view;
+        let view = &self.context.view;
         // A member that is no keeper could journal forged segments, to make this node seem behind and stop collecting.
         let is_from_keeper = view.is_keeper(entry.keeper);
         // A thief with the bucket's key must not be able to continue a revoked member's log.
@@ -258,7 +227,7 @@ impl CollectionRun<'_> {
         let liveness = self.liveness(journals).await?;
         let damaged_packs: Vec<PackId> = self.bucket.damaged_packs().into_iter().collect();
         let damaged: Vec<String> = journals.damaged.iter().cloned().collect();
-        let dead_packs = read_dead_packs(&self.writer.files).into_iter();
+        let dead_packs = read_dead_packs(&self.context.members.files).into_iter();
         let exempt_from_limit: Vec<_> = dead_packs
             .filter_map(|(pack, dead)| dead.is_exempt.then_some(pack))
             .collect();
@@ -281,13 +250,13 @@ impl CollectionRun<'_> {
         &self,
         journals: &JournalCache,
     ) -> Result<impl Fn(&RecordId) -> RecordLiveness, CollectError> {
-        let view = &self.writer.context.view;
+        let view = &self.context.view;
         let mut journaled = journals.journaled.iter();
         if let Some((node, _)) = journaled.find(|(node, seq)| view.is_missing(**node, **seq)) {
             return Err(CollectError::Behind(*node));
         }
-        let list_live = |writer: &BucketUploader| writer.context.view.live_records();
-        let durability_of_live = self.writer.blocking(list_live).await;
+        let list_live = |context: &ClusterContext| context.view.live_records();
+        let durability_of_live = self.context.blocking(list_live).await;
         let all_are_durable = durability_of_live.values().all(|is_durable| *is_durable);
         Ok(move |dot: &RecordId| match durability_of_live.get(dot) {
             _ if self.gone.contains(dot) => RecordLiveness::Dead,
@@ -310,8 +279,8 @@ impl CollectionRun<'_> {
         plan: &CollectionPlan,
         reply: &mut BucketGcReply,
     ) -> Result<BTreeSet<PackId>, FileError> {
-        let files = &self.writer.files;
-        let s3 = &self.writer.context.local.config.s3;
+        let files = &self.context.members.files;
+        let s3 = &self.context.local.config.s3;
         let grace = s3.as_ref().map_or(0, |s3| s3.grace.as_secs());
         let before = read_dead_packs(files);
         let now = unix_now();
@@ -360,16 +329,16 @@ impl CollectionRun<'_> {
                 Collector::Idle(_) if deletable.peek().is_none() => return Ok(()),
                 Collector::Idle(idle) => idle.condemn(&mut deletable),
                 Collector::Write(write) => {
-                    if !self.writer.context.is_keeper() {
+                    if !self.context.is_keeper() {
                         return Err(CollectError::NotReady);
                     }
                     // This publishes the next version of this keeper's two sets of packs, the condemned and the doomed.
                     let sets = write.condemnations().clone();
                     reply.saved += take(&mut under_review).difference(&sets.doomed).count() as u64;
-                    let bytes = Signed::new(sets, &self.writer.context.local.identity()).encode();
+                    let bytes = Signed::new(sets, &self.context.local.identity()).encode();
                     let bytes = Bytes::from(bytes);
                     retry_under_new_key(|_| {
-                        let key = write.key(&self.writer.context.me, u32::from_le_bytes(random()));
+                        let key = write.key(&self.context.me, u32::from_le_bytes(random()));
                         let bytes = bytes.clone();
                         async move { self.bucket.remote.put(&key, bytes).await }
                     })
@@ -381,7 +350,7 @@ impl CollectionRun<'_> {
                     let liveness = self.liveness(journals).await?;
                     under_review.clone_from(step.condemned());
                     // The removals are journaled first, so that a rebuild from the bucket revives no dead record.
-                    self.writer.journal_logs().await?;
+                    self.uploader.journal_logs().await?;
                     if journals.damaged.is_empty() {
                         block_in_place(|| step.read(&journals.references, liveness))
                     } else {
@@ -455,15 +424,15 @@ impl CollectionRun<'_> {
         let live = &[RecordLiveness::Live, RecordLiveness::Durable];
         let paths = self.paths(dots, live, usize::MAX);
         let keys = paths.await.into_keys().collect();
-        let written = self.writer.rewrite(&keys, &old_packs).await?;
+        let written = self.uploader.rewrite(&keys, &old_packs).await?;
         if written == keys {
             // The exemption is saved now. If a path is re-signed, the next plan cannot tell that its pack was replaced.
-            let mut dead_packs = read_dead_packs(&self.writer.files);
+            let mut dead_packs = read_dead_packs(&self.context.members.files);
             let since = unix_now();
             let is_exempt = true;
             let dead = DeadPack { since, is_exempt };
             dead_packs.extend(old_packs.iter().map(|pack| (*pack, dead)));
-            block_in_place(|| write_dead_packs(&self.writer.files, &dead_packs))?;
+            block_in_place(|| write_dead_packs(&self.context.members.files, &dead_packs))?;
         }
         Ok(written.len() as u64)
     }
@@ -478,7 +447,7 @@ impl CollectionRun<'_> {
         // Each round avoids the packs found missing in the previous one.
         for _ in 0..REPAIR_ROUNDS {
             let keys = left.keys().copied().collect();
-            let done = self.writer.rewrite(&keys, &BTreeSet::new()).await?;
+            let done = self.uploader.rewrite(&keys, &BTreeSet::new()).await?;
             left.retain(|key, _| !done.contains(key));
             written += done.len() as u64;
             if left.is_empty() {
@@ -500,15 +469,15 @@ impl CollectionRun<'_> {
         liveness: &'static [RecordLiveness],
         count_max: usize,
     ) -> BTreeMap<PathKey, StorePath> {
-        let find = move |writer: &BucketUploader| {
-            let view = &writer.context.view;
+        let find = move |context: &ClusterContext| {
+            let view = &context.view;
             let dots = dots
                 .iter()
                 .filter(|dot| liveness.contains(&view.liveness(**dot)));
             let paths = dots.filter_map(|dot| view.path_at(*dot)).take(count_max);
             paths.map(|path| (key_of(&path), path.info.path)).collect()
         };
-        self.writer.blocking(find).await
+        self.context.blocking(find).await
     }
 
     async fn delete(&self, packs: &BTreeSet<PackId>) -> Result<(), CollectError> {
@@ -531,11 +500,37 @@ impl CollectionRun<'_> {
     async fn delete_outdated(&self) -> Result<(), CollectError> {
         let keys = keys(&*self.bucket.remote, CONDEMNATIONS).await?;
         let keys: Vec<&str> = keys.iter().map(String::as_str).collect();
-        for key in outdated_keys(&self.writer.context.me, &keys) {
+        for key in outdated_keys(&self.context.me, &keys) {
             self.bucket.remote.delete(key).await?;
         }
         Ok(self.bucket.clear_obsolete_marks().await?)
     }
+}
+
+/// Describes why nothing was condemned, with a hint if the user can do something about it.
+fn describe_abort(stop: &StopReason, lost: &[StorePath]) -> String {
+    match stop {
+        StopReason::TooMany { .. } => format!("{stop}: if that is right, `gc --force`"),
+        StopReason::Lost { .. } if !lost.is_empty() => {
+            let names = lost.iter().take(LOST_NAMED_MAX).map(StorePath::to_string);
+            let named = names.collect::<Vec<_>>().join(", ");
+            let more = match lost.len().saturating_sub(LOST_NAMED_MAX) {
+                0 => String::new(),
+                more => format!(" and {more} more"),
+            };
+            format!(
+                "{stop}, and no node that answers has a copy of {named}{more}: push that again, or remove it"
+            )
+        }
+        StopReason::Damaged { .. } | StopReason::ClockSkew { .. } | StopReason::Lost { .. } => {
+            stop.to_string()
+        }
+    }
+}
+
+fn has_lost_packs(plan: &CollectionPlan) -> bool {
+    let mut stops = plan.abort_reasons.iter();
+    stops.any(|stop| matches!(stop, StopReason::Lost { .. }))
 }
 
 fn summarize(plan: &CollectionPlan) -> BucketGcReply {

@@ -58,7 +58,7 @@ impl BucketUploader {
         is_in_bucket: bool,
     ) -> Result<PrepareOutcome, WriteError> {
         let prepare =
-            move |writer: &Self| writer.prepare(key, writer.context.view.dots(key.0, &key.1));
+            move |uploader: &Self| uploader.prepare(key, uploader.context.view.dots(key.0, &key.1));
         let (record, dots) = match self.blocking(prepare).await? {
             PrepareOutcome::NeedsDownload(record, dots) => (record, dots),
             prepared => return Ok(prepared),
@@ -79,7 +79,7 @@ impl BucketUploader {
         dots: Vec<RecordId>,
     ) -> Option<PathToUpload> {
         let announced = AnnouncedNar::of(record);
-        let may_reuse = self.blocking(move |writer| writer.paths.provenance.may_reuse(&announced));
+        let may_reuse = self.blocking(move |uploader| uploader.provenance.may_reuse(&announced));
         if !may_reuse.await {
             return None;
         }
