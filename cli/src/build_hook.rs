@@ -5,6 +5,10 @@
 //!
 //! A wrapper script runs this program as `build-hook ID HOOK… VERBOSITY`, where ID is Nix's process id and HOOK is the
 //! command of Nix's own hook.
+//!
+//! **Limits**: Nix waits while this process is suspended. When a Nix command sends a build to a remote builder, members
+//! may stop waiting for its local builds too early. The daemon of Nix 2.36 may name another store than the machine's
+//! own, and its builds then do not wait.
 
 use std::collections::HashMap;
 use std::ffi::OsString;

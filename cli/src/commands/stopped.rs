@@ -1,5 +1,8 @@
 //! `stopped`: clears the node's entries from Nix's narinfo cache. systemd runs it as root when the node's port closes.
 //! Before 2.32, Nix fails a build if a substituter that it has cached does not respond, but skips one that it has not.
+//!
+//! Nix's token stays in the netrc, although any account can now take the port. Determinate Nix keeps its own copy of
+//! that file, and launchd runs nothing when a service ends. Holding the port open would make Nix wait for a response.
 
 use crate::context::{Context, endpoint_at};
 use crate::machine::conf::SystemConfKind;

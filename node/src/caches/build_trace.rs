@@ -1,6 +1,9 @@
 //! Signs build traces: JSON objects that say which path a content-addressed derivation has built. No I/O.
 //!
 //! Since 2.36, Nix ignores a trace that no trusted key has signed.
+//!
+//! A trace that lacks a signature that the cache requires is not signed. A member without the cache's key serves a
+//! trace as it was pushed, so its Nix builds the derivation again unless it trusts the builder's own key.
 
 use attic_store::{PathFingerprint, Signature, StorePath};
 use bytes::Bytes;

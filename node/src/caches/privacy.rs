@@ -6,6 +6,9 @@
 //!
 //! A tenant can push any store path and give her key any name. So her cache never makes a path public. It makes a path
 //! private only on a machine whose Nix uses that cache, has pushed the path, or has it with her verified signature.
+//!
+//! A machine without a node remembers no push. For it, a tenant's path is private only while her cache has it, and only
+//! when it pushes under the same token subject.
 
 use std::path::PathBuf;
 use std::sync::Arc;

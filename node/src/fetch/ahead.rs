@@ -7,6 +7,8 @@
 //! A [`PrefetchSession`] lives as long as a connection of its client, and its downloads end with it. Its [`plan`] has
 //! the paths that the client has looked up, in the expected order. Those that it never fetches are remembered in
 //! [`unfetched`]. They are restored to a plan when a later run of Nix, which has cached the narinfos, requests one.
+//!
+//! A client that fetches only some of the paths that it looks up can cause up to four times as many bytes of downloads.
 
 use std::collections::HashMap;
 use std::net::IpAddr;

@@ -1,4 +1,7 @@
 //! Reads valid paths and their references directly from Nix's SQLite database. **Source**: `schema.sql` of Nix.
+//!
+//! Connections to Nix's database and daemon are kept short, since an open one keeps a newer Nix from upgrading the
+//! database.
 
 use std::collections::BTreeSet;
 use std::io;

@@ -3,6 +3,8 @@
 //! Requests to the bucket are billed, so a NAR is offered only for a while after a member has requested that. The
 //! server in [`chunks`](super::chunks) then sends it as if it were stored, and checks each peer's rights. Nothing is
 //! written to the disk, so the NAR may be larger than this node's store.
+//!
+//! A NAR is read 1 MiB at a time, which is slow from a far bucket.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -11,6 +11,9 @@
 //!
 //! A quarantine also ends the pushes that it does not name. Only a record whose author had seen the quarantine lifts
 //! it. Reasons rise in severity: `Expired`, `Removed`, `Quarantine`.
+//!
+//! Tombstones end, so a member that was cut off for more than a year publishes only new pushes until it has caught up.
+//! One that joins again after so long deletes the paths that the cluster no longer has.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -3,6 +3,9 @@
 //! A newcomer dials as a member does. If it is dialed, it checks the dialer's certificate against the ticket's cluster,
 //! and replies [`AdmissionRefusal::NotJoined`]. The two then swap roles, so the ticket goes through the usual checks,
 //! and only a member sees its proof.
+//!
+//! A newcomer cannot yet tell a revoked member from a valid one. But the proof is useless to the dialer, as it names
+//! both ends of the channel.
 
 use futures::future::{BoxFuture, ready};
 

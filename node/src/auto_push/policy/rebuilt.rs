@@ -1,5 +1,7 @@
 //! Decides whether this machine's copy of a quarantined path is still the bad one, which is held back, or a new build
 //! to send.
+//!
+//! This compares the time of the build with that of the quarantine, so it can err if the two machines' clocks differ.
 
 use crate::api::quarantine::{Quarantine, QuarantinedContents};
 use crate::auto_push::policy::attributes::QuarantineMatch;

@@ -1,5 +1,9 @@
 //! The time limits for holding a client's request while the answer to its lookup is "not yet", and the list of the
 //! requests that are held.
+//!
+//! Only bytes of the awaited transfer, or of those that it is queued behind, restart the wait. A new connection or an
+//! answered ping does not. Meanwhile the source is dialed anew every second, because TCP doubles its pause after each
+//! lost packet. A source that is tried in the last seconds adds up to 10 s.
 
 use std::sync::{Arc, Weak};
 use std::time::Duration;

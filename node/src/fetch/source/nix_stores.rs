@@ -9,6 +9,9 @@
 //! **Limits**: a member announces that its offer has changed, and the others fetch its filters. A lookup queries at
 //! most [`MEMBERS_MAX`] members whose filter has the path. NARs are kept only with `nix-store.keep-copies`, and this
 //! source is off without `nix-store.take`. Lookups skip a member while its reply is overdue.
+//!
+//! A filter proves nothing, so Nix does not wait for a sharer that went out of reach before it confirmed the path,
+//! unless this machine has just lost its network. After a restart, nothing is known of an absent member's store.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;

@@ -3,6 +3,9 @@
 //! They come from nix.conf, whereas upstreams are configured for the node. They are read alike, but a public cache only
 //! in a [`race`](crate::fetch::source::race), and its NARs are never stored. A key belongs to the substituter after
 //! whose host it is named, as `cache.nixos.org-1` is.
+//!
+//! Only the system's nix.conf is read, and no mirror is used. The bytes are passed on before their hash is known, so
+//! wrong ones give Nix a hash mismatch, as they would without a node.
 
 use std::collections::HashMap;
 use std::sync::Arc;

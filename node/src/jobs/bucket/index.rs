@@ -6,6 +6,10 @@
 //! A refresh has two more tasks. The entries also carry log segments, and [`JournalLogReader`] applies those that an
 //! offline keeper cannot send. And [`LostPathDetector`] checks that the paths which the logs report as durable are in
 //! the refreshed index.
+//!
+//! **Requests**: a member lists each keeper's journal 288 times a day, or 1,440 times while it reaches no keeper, and
+//! each new entry takes one more. It lists all packs every hour, with one request for 1,000. A keeper may do so more
+//! often, within 288 requests a day, and each time counts another 1,000 entries of its own journal.
 
 use std::convert::Infallible;
 use std::sync::Arc;

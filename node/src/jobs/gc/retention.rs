@@ -16,6 +16,10 @@
 //! a cluster, peers confirm its clock.
 //!
 //! Nothing here is needed for safety: expiry only applies the cache owner's policy.
+//!
+//! After a split of the network, a path stays expired if only members that may not write have read it. So it does if
+//! the logs no longer mention it, no pin needs it, and nobody has pushed or promised it. A read that is dated by a fast
+//! clock counts from that future time.
 
 use std::collections::{BTreeMap, HashSet};
 use std::time::{Duration, Instant};

@@ -4,6 +4,9 @@
 //! no key, and concurrent changes are merged by `Directory::merged_cache`. Unless an older release wrote it, a
 //! configuration has a history of the keys that sign paths: when each came into use and when it ends. `settings.left`
 //! is set from when this node leaves the cluster until it has rejoined and caught up.
+//!
+//! Of concurrent changes, all added keys count, and the earlier end of a retired key. A destroyed cache stays
+//! destroyed. For the other settings, one change is lost.
 
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::CacheId;

@@ -11,6 +11,10 @@
 //! the public cache's rate is divided by the length of that queue.
 //!
 //! Members may send deltas. These pay off if few transferred bytes yield many NAR bytes.
+//!
+//! **Limits**: a speed test costs a few megabytes, and a new leader starts the current NAR again. The sides are
+//! compared by their total rate, so a few large new packages can move a whole mass rebuild to the external cache.
+//! Neighbours leave a slow member one by one, so the last of ten can take nearly twice as long as without a node.
 
 use std::ops::{Index, IndexMut};
 use std::time::{Duration, Instant};
