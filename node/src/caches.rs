@@ -52,6 +52,8 @@ pub(crate) mod publish;
 pub(crate) mod publish_error;
 pub(crate) mod push;
 pub(crate) mod quota;
+pub(crate) mod removals;
+pub(crate) mod rows;
 pub(crate) mod samples;
 pub(crate) mod settings;
 mod settings_files;

@@ -9,7 +9,6 @@
 //! | [`network`] | the connected members, their addresses, and the messages between them |
 //! | [`context`] | the handles that all of the above share, such as the [`log_writer`] |
 //! | [`membership`] | certificates, tickets, revocations, and the keys of private caches |
-//! | [`directory`] | the logs on disk, queries on them, and signals of their changes |
 //!
 //! A module imports only from those below it in this table. [`start`] creates the context and the [`member`], which has
 //! the components, and [`Cluster`](crate::service::cluster::Cluster) owns them. [`slot`] lends them to code that
@@ -24,7 +23,6 @@ pub(crate) mod caches;
 mod clock;
 pub(crate) mod context;
 pub(crate) mod deletion;
-pub(crate) mod directory;
 pub(crate) mod error;
 pub(crate) mod exchange;
 pub(crate) mod files;

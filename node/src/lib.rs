@@ -91,8 +91,10 @@
 //! | `cluster` | the members, their logs, and the requests and streams to them |
 //! | `local_node` | the node without a network: its store, and the parts below |
 //! | `nix_store` | reads this machine's Nix store, and chooses the paths to offer |
-//! | `auto_push`, `bucket` | what an automatic push sends, and its queue; the index of the S3 bucket, and reads from it |
-//! | `auth`, `caches` | tokens; the caches' settings and keys, and publishing |
+//! | `auto_push` | what an automatic push sends, and its queue |
+//! | `auth`, `caches` | tokens; the caches' settings, keys and contents, and publishing |
+//! | `directory` | the members' logs on disk, queries on them, and signals of their changes |
+//! | `bucket` | the index of the S3 bucket, and reads from it |
 //! | `config`, `metrics` | the configuration, the data directory and Nix's settings; the Prometheus series |
 //! | `api` | the JSON types that server and clients share |
 //! | `sys` | tools that know nothing about the node |
@@ -123,6 +125,7 @@ mod build_once;
 mod caches;
 mod cluster;
 pub mod config;
+mod directory;
 mod fetch;
 #[cfg(feature = "testing")]
 pub mod fuzz;

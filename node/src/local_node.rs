@@ -19,12 +19,12 @@ use crate::caches::announce::ClusterPublishingSlot;
 use crate::caches::narinfo_memory::{NarinfoKey, NarinfoMemoryCache, RenderedNarinfo};
 use crate::caches::privacy::PrivacyChecker;
 use crate::caches::publish::Publisher;
+use crate::caches::removals::RemovalLists;
 use crate::caches::{Cache, CacheError, CacheRegistry};
 use crate::config::Config;
 use crate::config::data_dir::DataDir;
 use crate::config::nix_conf::private_keys;
 use crate::local_node::attachments::UnattachedUploadTracker;
-use crate::local_node::removals::RemovalLists;
 use crate::local_node::traffic::TrafficRecorder;
 use crate::metrics::Metrics;
 use crate::nix_store::LocalNixStore;
@@ -33,8 +33,6 @@ use crate::sys::log::chain;
 
 pub(crate) mod attachments;
 pub(crate) mod delta_base;
-pub(crate) mod removals;
-pub(crate) mod rows;
 mod seed;
 pub(crate) mod traffic;
 

@@ -13,13 +13,13 @@ use parking_lot::Mutex;
 
 use crate::bucket::SharedBucket;
 use crate::caches::audience::{Audience, PrivateCacheId, UnknownAudienceCause};
-use crate::cluster::directory::events::ClusterEvents;
-use crate::cluster::directory::view::{DirectoryView, PathKey};
 use crate::cluster::exchange::ChunkExchange;
 use crate::cluster::log_writer::LogWriter;
 use crate::cluster::membership::members::{MembershipState, now};
 use crate::cluster::membership::reader_keys::PrivateCacheKeys;
 use crate::cluster::tasks::ClusterTasks;
+use crate::directory::events::ClusterEvents;
+use crate::directory::view::{DirectoryView, PathKey};
 use crate::local_node::LocalNode;
 use crate::sys::task::blocking;
 

@@ -13,9 +13,9 @@ use tokio::sync::{RwLock, mpsc, oneshot};
 use tokio::time::timeout;
 
 use crate::caches::SharedCache;
-use crate::cluster::directory::view::DirectoryView;
 use crate::cluster::membership::members::MembershipState;
 use crate::cluster::membership::reader_keys::PrivateCacheKeys;
+use crate::directory::view::DirectoryView;
 use crate::sys::log::chain;
 use crate::sys::task::blocking;
 

@@ -29,7 +29,7 @@ use parking_lot::Mutex;
 use crate::caches::Cache;
 use crate::caches::announced_nar::AnnouncedNar;
 use crate::cluster::context::ClusterContext;
-use crate::cluster::directory::view::key_of;
+use crate::directory::view::key_of;
 use crate::local_node::LocalNode;
 use crate::sys::expiring_map::{ExpiringMap, expiring_map};
 

@@ -17,10 +17,6 @@ use tokio::sync::{mpsc, watch};
 
 use crate::bucket::SharedBucket;
 use crate::cluster::context::ClusterContext;
-use crate::cluster::directory::events::ClusterEvents;
-use crate::cluster::directory::log::LogFiles;
-use crate::cluster::directory::log::reserve::DiskReserve;
-use crate::cluster::directory::view::DirectoryView;
 use crate::cluster::error::ClusterStartError;
 use crate::cluster::exchange::ChunkExchange;
 use crate::cluster::exchange::uploads::UploadRateLimiter;
@@ -42,6 +38,10 @@ use crate::cluster::replica::driver::{
 use crate::cluster::requests::startup_sync::{StartupSync, run_startup_sync};
 use crate::cluster::tasks::ClusterTasks;
 use crate::config::ClusterConfig;
+use crate::directory::events::ClusterEvents;
+use crate::directory::log::LogFiles;
+use crate::directory::log::reserve::DiskReserve;
+use crate::directory::view::DirectoryView;
 use crate::local_node::LocalNode;
 use crate::sys::clock::unix_now;
 use crate::sys::random::random;

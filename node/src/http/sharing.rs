@@ -18,7 +18,7 @@ use crate::api::sharing::{
 };
 use crate::auth::Caller;
 use crate::auto_push::queue::reservations::ExecReservations;
-use crate::cluster::directory::events::ClusterEvent;
+use crate::directory::events::ClusterEvent;
 use crate::http::request::{ApiResult, AppState};
 use crate::http::state::HttpServer;
 use crate::service::push::own_builds::find_kept_local;

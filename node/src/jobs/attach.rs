@@ -15,14 +15,14 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::caches::Cache;
 use crate::caches::debug_link::DEBUG_LINKS;
-use crate::cluster::directory::view::DirectoryView;
+use crate::caches::rows::for_each_row;
 use crate::cluster::log_writer::PendingCommit;
 use crate::cluster::paths::debug_links;
 use crate::cluster::replica::change_error::log_failure;
+use crate::directory::view::DirectoryView;
 use crate::jobs::context::JobContext;
 use crate::local_node::LocalNode;
 use crate::local_node::attachments::{LOGS, REALISATIONS, realised_path};
-use crate::local_node::rows::for_each_row;
 use crate::sys::task::blocking;
 use crate::sys::worker::{CpuShare, Worker};
 

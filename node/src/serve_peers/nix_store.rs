@@ -16,9 +16,9 @@ use tokio::time::timeout;
 
 use crate::api::diagnosis::PathOfferStatus;
 use crate::cluster::context::ClusterContext;
-use crate::cluster::directory::events::{ClusterEvent, EventSubscription};
 use crate::cluster::network::nix_store_query::{NixStoreQuery, NixStoreReply};
 use crate::cluster::requests::nix_store_access::is_barred_from_stores;
+use crate::directory::events::{ClusterEvent, EventSubscription};
 use crate::local_node::LocalNode;
 use crate::local_node::delta_base::BaseError;
 use crate::nix_store::archive::piece_range;

@@ -8,10 +8,10 @@ use attic_p2p::directory::DirectoryChange;
 use tokio::sync::mpsc;
 
 use crate::cluster::caches::steps::{ApplyStep, ApplySteps, steps_at_start};
-use crate::cluster::directory::events::ClusterEvent;
 use crate::cluster::log_writer::HasLogWriter;
 use crate::cluster::member::Member;
 use crate::cluster::replica::driver::{ReactorEvent, ReactorQueues};
+use crate::directory::events::ClusterEvent;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::service::peer_requests::respond;

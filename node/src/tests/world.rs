@@ -26,12 +26,12 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::caches::announced_nar::AnnouncedNar;
 use crate::caches::samples::nar_of_file;
-use crate::cluster::directory::events::{ClusterEvent, ClusterEvents, EventSubscription};
 use crate::cluster::exchange::ChunkExchange;
 use crate::cluster::exchange::uploads::UploadRateLimiter;
 use crate::cluster::provenance::{PeerAccessControl, PeerChunkAccess};
 use crate::cluster::requests::delta_bases::DeltaBaseOpener;
 use crate::cluster::tasks::ClusterTasks;
+use crate::directory::events::{ClusterEvent, ClusterEvents, EventSubscription};
 use crate::fetch::download::Downloads;
 use crate::fetch::download::chunk_map::ChunkMap;
 use crate::fetch::download::error::DownloadError;

@@ -24,9 +24,9 @@ use attic_store::CacheName;
 use parking_lot::{Mutex, RwLock, RwLockUpgradableReadGuard};
 use thiserror::Error;
 
-use crate::cluster::directory::view::DirectoryView;
 use crate::cluster::files::ClusterFileError;
 use crate::cluster::membership::members::MembershipState;
+use crate::directory::view::DirectoryView;
 use crate::sys::random::random;
 
 /// The read keys of the private caches that this node may read.

@@ -13,9 +13,9 @@ use attic_p2p::record::{CopyPolicy, MemberContact};
 use tokio::time::sleep;
 
 use crate::cluster::context::ClusterContext;
-use crate::cluster::directory::events::{ClusterEvent, EventSubscription};
-use crate::cluster::directory::view::DirectoryView;
 use crate::cluster::network::addresses::{AddressBook, AddressScope};
+use crate::directory::events::{ClusterEvent, EventSubscription};
+use crate::directory::view::DirectoryView;
 use crate::sys::task::blocking;
 use crate::sys::worker::Worker;
 

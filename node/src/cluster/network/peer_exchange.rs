@@ -19,10 +19,10 @@ use attic_store::Backoff;
 use tokio::time::sleep;
 
 use crate::cluster::context::ClusterContext;
-use crate::cluster::directory::events::{ClusterEvent, EventSubscription};
 use crate::cluster::network::addresses::{AddressScope, peer_addresses};
 use crate::cluster::network::query::{PEER_ADDRESSES_MAX, PEERS_MAX, PeerAddresses};
 use crate::cluster::network::request::ListPeers;
+use crate::directory::events::{ClusterEvent, EventSubscription};
 use crate::sys::random::random;
 use crate::sys::task::blocking;
 use crate::sys::worker::Worker;

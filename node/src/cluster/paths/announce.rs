@@ -30,12 +30,12 @@ use tokio::sync::Notify;
 use crate::caches::SharedCache;
 use crate::caches::announce::{ANNOUNCE_BATCH_LEN, AnnounceCause};
 use crate::cluster::context::ClusterContext;
-use crate::cluster::directory::view::PathKey;
 use crate::cluster::membership::members::now;
 use crate::cluster::paths::outbox::{Outbox, OutboxEntries};
 use crate::cluster::paths::promises::PromiseLedger;
 use crate::cluster::provenance::is_upstream;
 use crate::cluster::replica::change_error::LogChangeError;
+use crate::directory::view::PathKey;
 use crate::sys::log::chain;
 
 pub(crate) mod paged;

@@ -13,11 +13,11 @@ use parking_lot::Mutex;
 
 use crate::caches::SharedCache;
 use crate::cluster::context::ClusterContext;
-use crate::cluster::directory::view::PathKey;
 use crate::cluster::log_writer::PendingCommit;
 use crate::cluster::paths::promises::PromiseLedger;
 use crate::cluster::replica::change_error::LogChangeError;
 use crate::cluster::requests::blobs::BLOB_LEN_MAX;
+use crate::directory::view::PathKey;
 use crate::local_node::attachments::is_attachment;
 
 /// Compares this node's attachments with those in the directory, and announces them. The `PathPlanner`, which handles

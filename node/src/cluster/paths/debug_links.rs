@@ -12,9 +12,9 @@ use bytes::Bytes;
 use crate::caches::SharedCache;
 use crate::caches::debug_link::DebugLink;
 use crate::cluster::context::ClusterContext;
-use crate::cluster::directory::view::DirectoryView;
 use crate::cluster::log_writer::PendingCommit;
 use crate::cluster::replica::change_error::log_failure;
+use crate::directory::view::DirectoryView;
 
 /// Returns the link with this key, if it belongs to a live path.
 pub(crate) fn find_link(view: &DirectoryView, cache: CacheId, key: &str) -> Option<Bytes> {

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use crate::cluster::directory::view::PathKey;
+use crate::directory::view::PathKey;
 use crate::sys::expiring_map::{ExpiringMap, expiring_map};
 
 /// A bounded set of paths whose record should arrive soon. `fetch/download/publish.rs` adds to it, and the planner

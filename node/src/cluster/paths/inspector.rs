@@ -16,7 +16,6 @@ use attic_store::{StoreError, StorePathHash};
 use crate::caches::SharedCache;
 use crate::caches::signatures::is_signed;
 use crate::cluster::context::ClusterContext;
-use crate::cluster::directory::view::PathKey;
 use crate::cluster::membership::members::now;
 use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::paths::announce::PathAnnouncer;
@@ -25,6 +24,7 @@ use crate::cluster::paths::expected_records::PathsAwaitingRecord;
 use crate::cluster::paths::promises::PromiseLedger;
 use crate::cluster::paths::retention::{PathRetention, RetentionReason};
 use crate::cluster::replica::change_error::LogChangeError;
+use crate::directory::view::PathKey;
 
 /// Builds the [`PathPlanInputs`] for a batch of paths of one cache. It blocks on the disk, and changes nothing.
 pub(crate) struct PathInspector<'a> {

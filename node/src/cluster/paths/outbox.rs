@@ -29,7 +29,7 @@ use attic_store::StorePathHash;
 use parking_lot::{RwLock, RwLockReadGuard};
 
 use crate::caches::announce::AnnounceCause;
-use crate::cluster::directory::view::PathKey;
+use crate::directory::view::PathKey;
 
 /// The durable list of pending announcements. `PathAnnouncer` owns it. Every change blocks on the disk.
 pub(crate) struct Outbox {

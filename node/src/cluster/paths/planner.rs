@@ -16,8 +16,8 @@ use parking_lot::Mutex;
 
 use crate::caches::SharedCache;
 use crate::caches::announce::AnnounceCause;
+use crate::caches::rows::for_each_page;
 use crate::cluster::context::ClusterContext;
-use crate::cluster::directory::view::PathKey;
 use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::paths::announce::PathAnnouncer;
 use crate::cluster::paths::attachments::AttachmentTracker;
@@ -26,7 +26,7 @@ use crate::cluster::paths::inspector::{PathInspector, is_awaiting_record};
 use crate::cluster::paths::promises::PromiseLedger;
 use crate::cluster::paths::retention::{PathRetention, RetentionReason};
 use crate::cluster::replica::change_error::LogChangeError;
-use crate::local_node::rows::for_each_page;
+use crate::directory::view::PathKey;
 use crate::sys::log::chain;
 
 /// Brings this node's stored paths into line with the cluster's directory. It is called when records change

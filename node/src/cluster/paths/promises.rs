@@ -15,8 +15,8 @@ use parking_lot::Mutex;
 use tokio::sync::RwLock;
 
 use crate::caches::SharedCache;
+use crate::caches::rows::for_each_row;
 use crate::cluster::context::ClusterContext;
-use crate::cluster::directory::view::PathKey;
 use crate::cluster::log_writer::{CommitError, PendingCommit};
 use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::paths::promises::bucket_copies::BucketCopyChecker;
@@ -24,7 +24,7 @@ use crate::cluster::paths::promises::capacity::CapacityTracker;
 use crate::cluster::paths::promises::shortage::ShortageStats;
 use crate::cluster::paths::queue::PathQueue;
 use crate::cluster::replica::change_error::log_failure;
-use crate::local_node::rows::for_each_row;
+use crate::directory::view::PathKey;
 use crate::sys::task::spawn;
 
 pub(crate) mod bucket_copies;

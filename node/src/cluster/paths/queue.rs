@@ -13,7 +13,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::caches::announce::AnnounceCause;
-use crate::cluster::directory::view::PathKey;
+use crate::directory::view::PathKey;
 use crate::sys::work_queue::WorkQueue;
 
 /// The in-memory work list of the workers in `jobs/copies`. Any code that changes a path may add to it.

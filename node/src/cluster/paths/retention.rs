@@ -11,8 +11,8 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 
 use crate::cluster::context::ClusterContext;
-use crate::cluster::directory::view::PathKey;
 use crate::cluster::paths::announce::PathAnnouncer;
+use crate::directory::view::PathKey;
 
 pub(crate) mod pins;
 pub(crate) mod uses;

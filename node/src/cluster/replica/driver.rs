@@ -19,11 +19,11 @@ use tokio::time::sleep_until;
 
 use crate::cluster::clock::ProtocolClock;
 use crate::cluster::context::ClusterContext;
-use crate::cluster::directory::events::ClusterEvent;
 use crate::cluster::exchange::BanCause;
 use crate::cluster::log_writer::{BucketSegments, RecordBatch, UNWRITTEN_MAX};
 use crate::cluster::network::query::{PeerQuery, PeerReply};
 use crate::cluster::network::request::SyncLogs;
+use crate::directory::events::ClusterEvent;
 
 use crate::sys::log::chain;
 use crate::sys::task::{blocking, joined};

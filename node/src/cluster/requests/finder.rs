@@ -26,11 +26,11 @@ use tracing::instrument;
 
 use crate::api::diagnosis::MissReason;
 use crate::cluster::context::ClusterContext;
-use crate::cluster::directory::view::{DirectoryView, PathKey, key_of};
 use crate::cluster::network::query::HASHES_MAX;
 use crate::cluster::network::request::LookUpPaths;
 use crate::cluster::requests::push_notices::PushNotices;
 use crate::cluster::requests::startup_sync::StartupSync;
+use crate::directory::view::{DirectoryView, PathKey, key_of};
 use crate::sys::log::REQUEST_SPAN_TARGET;
 use crate::sys::task::{blocking, spawn};
 

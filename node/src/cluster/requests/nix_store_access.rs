@@ -8,7 +8,7 @@ use attic_p2p::record::RemovalReason;
 use attic_store::{PathInfo, StorePathHash};
 
 use crate::cluster::context::ClusterContext;
-use crate::cluster::directory::view::{DirectoryView, PathKey};
+use crate::directory::view::{DirectoryView, PathKey};
 
 /// Returns the narinfos of those paths that this machine's Nix store offers to a member. This call blocks.
 pub(crate) fn paths_offered_to(

@@ -13,8 +13,8 @@ use futures::future::BoxFuture;
 use tokio::time::sleep;
 
 use crate::caches::Cache;
-use crate::cluster::directory::view::DirectoryView;
 use crate::cluster::requests::nix_store_access::is_barred_from_stores;
+use crate::directory::view::DirectoryView;
 use crate::fetch::download::active::Download;
 use crate::fetch::download::block::{Block, ReceivedBlock};
 use crate::fetch::download::error::DownloadError;

@@ -16,7 +16,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::bucket::SharedBucket;
 use crate::bucket::outage::BucketAccessKind;
-use crate::cluster::directory::view::PathKey;
+use crate::directory::view::PathKey;
 use crate::sys::log::chain;
 use crate::sys::work_queue::WorkQueue;
 

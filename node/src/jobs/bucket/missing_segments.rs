@@ -7,8 +7,8 @@ use attic_p2p::ids::NodeId;
 use attic_p2p::segment::Segment;
 use bytes::Bytes;
 
-use crate::cluster::directory::view::DirectoryView;
 use crate::cluster::log_writer::LogWriter;
+use crate::directory::view::DirectoryView;
 
 /// The encoded segments, by author and sequence number. The bucket's garbage collector and indexer each have one set.
 ///

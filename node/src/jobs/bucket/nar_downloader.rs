@@ -12,7 +12,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
 use crate::cluster::context::ClusterContext;
-use crate::cluster::directory::view::PathKey;
+use crate::directory::view::PathKey;
 use crate::fetch::source::cluster_path::ClusterPathFetcher;
 use crate::jobs::bucket::backlog::UploadBacklog;
 use crate::sys::task::{blocking, joined};

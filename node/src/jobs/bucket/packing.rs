@@ -11,7 +11,7 @@ use attic_store::{PackId, Store, StoreError};
 use tokio::task::JoinSet;
 
 use crate::bucket::SharedBucket;
-use crate::cluster::directory::view::PathKey;
+use crate::directory::view::PathKey;
 use crate::jobs::bucket::backlog::WriteError;
 use crate::jobs::bucket::upload_size::PackUploadLimits;
 use crate::sys::random::random;

@@ -7,8 +7,8 @@ use std::collections::BTreeSet;
 
 use parking_lot::Mutex;
 
-use crate::cluster::directory::view::PathKey;
 use crate::cluster::files::ClusterFiles;
+use crate::directory::view::PathKey;
 use crate::sys::log::chain;
 
 /// The set of paths to upload again. The `BucketUploader` adds lost paths, and removes them once they are written.

@@ -12,9 +12,9 @@ use crate::api::bucket::{AwaitUploadReply, AwaitUploadRequest};
 use crate::api::failure::Failure;
 use crate::caches::Cache;
 use crate::cluster::context::ClusterContext;
-use crate::cluster::directory::events::ClusterEvent;
 use crate::cluster::log_writer::HasLogWriter;
 use crate::cluster::member::Member;
+use crate::directory::events::ClusterEvent;
 use crate::jobs::bucket::backlog::UploadBacklog;
 
 /// Waits until the paths are durable or the time is up, and returns those that are not.

@@ -16,13 +16,13 @@ use tokio::sync::Semaphore;
 
 use crate::caches::SharedCache;
 use crate::cluster::context::ClusterContext;
-use crate::cluster::directory::view::PathKey;
 use crate::cluster::log_writer::{HasLogWriter, LogWriter, PendingCommit};
 use crate::cluster::member::Member;
 use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::network::query::KeepAttachmentsRequest;
 use crate::cluster::network::request::FetchBlob;
 use crate::cluster::replica::change_error::{LogChangeError, log_failure};
+use crate::directory::view::PathKey;
 use crate::jobs::copies::requester::{begin_searches, run_searches};
 use crate::sys::expiring_map::{ExpiringMap, expiring_map};
 

@@ -15,7 +15,7 @@ use attic_p2p::progress::{QUOTA_BYTES, RATE_SPAN};
 use attic_store::StoreError;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::cluster::directory::view::PathKey;
+use crate::caches::rows::for_each_row;
 use crate::cluster::exchange::ChunkExchange;
 use crate::cluster::log_writer::HasLogWriter;
 use crate::cluster::member::Member;
@@ -23,10 +23,10 @@ use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::network::query::HASHES_MAX;
 use crate::cluster::paths::sole_copies::SoleCopyFinder;
 use crate::cluster::replica::change_error::LogChangeError;
+use crate::directory::view::PathKey;
 use crate::jobs::copies::attachments::AttachmentCopier;
 use crate::jobs::copies::requester::PromiseRequester;
 use crate::jobs::copies::responder::PromiseResponder;
-use crate::local_node::rows::for_each_row;
 
 /// How many paths a leaving node has handed over, and how many it could not.
 #[derive(Default)]

@@ -8,11 +8,11 @@ use attic_store::{StorePath, StorePathHash};
 use crate::api::cluster::{LostPath, LostPaths};
 use crate::caches::SharedCache;
 use crate::cluster::context::ClusterContext;
-use crate::cluster::directory::view::PathKey;
 use crate::cluster::member::Member;
 use crate::cluster::membership::members::now;
 use crate::cluster::paths::promises::shortage::LostPathList;
 use crate::cluster::provenance::is_upstream;
+use crate::directory::view::PathKey;
 
 /// Scans the directory, and stores the result for [`lost_paths`].
 pub(crate) fn count_lost(member: &Member) {

@@ -12,9 +12,9 @@ use attic_p2p::ids::NodeId;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
-use crate::cluster::directory::events::{ClusterEvent, EventSubscription};
 use crate::cluster::log_writer::HasLogWriter;
 use crate::cluster::member::Member;
+use crate::directory::events::{ClusterEvent, EventSubscription};
 use crate::jobs::copies::lost::count_lost;
 use crate::jobs::copies::repair::{CopyRepairer, RepairResult};
 use crate::jobs::copies::responder::PromiseResponder;

@@ -8,11 +8,11 @@ use std::time::{Duration, Instant};
 
 use attic_store::CollectionOptions;
 
+use crate::caches::rows::for_each_row;
 use crate::cluster::log_writer::HasLogWriter;
 use crate::cluster::member::Member;
 use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::replica::change_error::LogChangeError;
-use crate::local_node::rows::for_each_row;
 use crate::sys::worker::{CpuShare, Worker};
 
 /// The worker that evicts those paths and then collects garbage. It runs only on the node of a CI job.

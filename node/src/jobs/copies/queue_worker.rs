@@ -10,14 +10,14 @@ use attic_p2p::ids::CacheId;
 use attic_store::{Backoff, StorePathHash};
 use tokio::time::{Instant, sleep};
 
-use crate::cluster::directory::events::{ClusterEvent, EventSubscription};
-use crate::cluster::directory::view::PathKey;
 use crate::cluster::log_writer::HasLogWriter;
 use crate::cluster::member::Member;
 use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::network::query::HASHES_MAX;
 use crate::cluster::paths::planner::{DeferredActions, PlanFailure};
 use crate::cluster::replica::change_error::{LogChangeError, log_failure};
+use crate::directory::events::{ClusterEvent, EventSubscription};
+use crate::directory::view::PathKey;
 use crate::jobs::copies::attachments::AttachmentCopier;
 use crate::jobs::copies::handover::hand_over_batch;
 use crate::jobs::copies::requester::PromiseRequester;

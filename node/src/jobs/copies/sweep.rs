@@ -10,10 +10,10 @@ use std::time::Duration;
 use attic_p2p::copies::SweepDepth;
 use tokio::time::Instant;
 
-use crate::cluster::directory::events::ClusterEvent;
 use crate::cluster::log_writer::HasLogWriter;
 use crate::cluster::member::Member;
 use crate::cluster::replica::change_error::LogChangeError;
+use crate::directory::events::ClusterEvent;
 use crate::sys::worker::CpuShare;
 
 /// Runs the requested sweeps for the scan worker in `scans.rs`, with a rest after each to limit the CPU use.

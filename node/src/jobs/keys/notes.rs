@@ -6,8 +6,8 @@ use attic_store::PathInfo;
 
 use crate::caches::SharedCache;
 use crate::caches::signatures::sign;
-use crate::cluster::directory::view::DirectoryView;
 use crate::cluster::log_writer::{LogWriter, PendingCommit};
+use crate::directory::view::DirectoryView;
 
 /// Signs paths with all keys of the cache that this node has. The caller must have checked that they may be signed. A
 /// path has only one note, so all its versions must be adjacent in `paths`. This call blocks.

@@ -12,10 +12,10 @@ use tokio::time::{Instant, timeout};
 
 use crate::caches::publish::SIGN_PAGE;
 use crate::caches::{Cache, CacheError, SharedCache};
-use crate::cluster::directory::events::ClusterEvent;
 use crate::cluster::log_writer::{HasLogWriter, LogWriter};
 use crate::cluster::member::Member;
 use crate::cluster::replica::change_error::LogChangeError;
+use crate::directory::events::ClusterEvent;
 use crate::jobs::context::JobContext;
 use crate::jobs::keys::notes::write_notes;
 use crate::jobs::keys::resign::is_by;

@@ -11,12 +11,12 @@ use attic_p2p::membership::scopes::Scopes;
 use attic_p2p::record::Record;
 
 use crate::cluster::context::ClusterContext;
-use crate::cluster::directory::events::{ClusterEvent, EventSubscription};
 use crate::cluster::files::ClusterFileError;
 use crate::cluster::log_writer::HasLogWriter;
 use crate::cluster::member::Member;
 use crate::cluster::network::request::{CheckIsAdmin, FetchClusterKey};
 use crate::cluster::replica::change_error::log_failure;
+use crate::directory::events::{ClusterEvent, EventSubscription};
 use crate::sys::worker::{UNTIL_WOKEN, Worker};
 
 /// The worker that fetches the key after a promotion, and deletes it after a demotion once another administrator has

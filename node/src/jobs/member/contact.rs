@@ -10,10 +10,10 @@ use attic_p2p::record::{MemberContact, Record};
 use tokio::time::sleep;
 
 use crate::cluster::context::ClusterContext;
-use crate::cluster::directory::events::{ClusterEvent, EventSubscription};
 use crate::cluster::log_writer::HasLogWriter;
 use crate::cluster::network::addresses::own_contact;
 use crate::cluster::network::member_list::peer_limits;
+use crate::directory::events::{ClusterEvent, EventSubscription};
 use crate::sys::worker::Worker;
 
 /// The worker that appends a new contact record whenever this node's contact has changed.

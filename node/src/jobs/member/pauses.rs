@@ -10,9 +10,9 @@ use attic_p2p::directory::Directory;
 use attic_p2p::ids::NodeId;
 
 use crate::cluster::context::ClusterContext;
-use crate::cluster::directory::events::{ClusterEvent, EventSubscription};
 use crate::cluster::log_writer::HasLogWriter;
 use crate::cluster::member::Member;
+use crate::directory::events::{ClusterEvent, EventSubscription};
 use crate::sys::clock::until_next_second;
 use crate::sys::task::blocking;
 use crate::sys::worker::{UNTIL_WOKEN, Worker};

@@ -6,11 +6,11 @@ use std::time::Duration;
 use attic_p2p::Multiaddr;
 use tokio::time::sleep;
 
-use crate::cluster::directory::events::{ClusterEvent, EventSubscription};
 use crate::cluster::files::{ClusterFileError, NAMES, PEERS};
 use crate::cluster::log_writer::HasLogWriter;
 use crate::cluster::member::Member;
 use crate::cluster::replica::change_error::LogChangeError;
+use crate::directory::events::{ClusterEvent, EventSubscription};
 use crate::sys::clock::unix_now;
 use crate::sys::file::FileError;
 use crate::sys::worker::Worker;

@@ -12,11 +12,11 @@ use attic_p2p::signed::Signed;
 use bytes::Bytes;
 
 use crate::cluster::context::ClusterContext;
-use crate::cluster::directory::events::{ClusterEvent, EventSubscription};
 use crate::cluster::log_writer::HasLogWriter;
 use crate::cluster::member::Member;
 use crate::cluster::membership::members::{MembershipState, now};
 use crate::cluster::network::request::RenewCertificate;
+use crate::directory::events::{ClusterEvent, EventSubscription};
 use crate::sys::task::blocking;
 use crate::sys::worker::Worker;
 

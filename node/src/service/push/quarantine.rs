@@ -9,8 +9,8 @@ use attic_store::{NarHash, StoreError, StorePathHash};
 use crate::api::PlanPath;
 use crate::api::failure::Failure;
 use crate::api::quarantine::QuarantinedContents;
+use crate::caches::removals::QuarantineTimes;
 use crate::caches::{Cache, SharedCache};
-use crate::local_node::removals::QuarantineTimes;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 

@@ -11,9 +11,9 @@ use thiserror::Error;
 use crate::cluster::caches::applier::DirectoryApplier;
 use crate::cluster::caches::steps::{ApplyStep, ApplySteps, steps_for};
 use crate::cluster::context::ClusterContext;
-use crate::cluster::directory::events::ClusterEvent;
 use crate::cluster::log_writer::HasLogWriter;
 use crate::cluster::replica::change_error::LogChangeError;
+use crate::directory::events::ClusterEvent;
 use crate::sys::worker::{UNTIL_WOKEN, Worker};
 
 pub(crate) struct StepRetrier(pub(crate) Arc<DirectoryApplier>);

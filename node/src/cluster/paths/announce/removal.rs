@@ -15,12 +15,12 @@ use attic_p2p::record::{NarTag, PathRemovalRecord, Record, RemovalReason, Tombst
 use attic_store::record::PathRow;
 use attic_store::{StoreError, StorePathHash};
 
+use crate::caches::removals::{QuarantineTimes, QuarantinedVersions};
 use crate::caches::{CacheError, SharedCache};
 use crate::cluster::log_writer::{CommitError, PendingCommit};
 use crate::cluster::membership::members::now;
 use crate::cluster::paths::announce::PathAnnouncer;
 use crate::cluster::replica::change_error::LogChangeError;
-use crate::local_node::removals::{QuarantineTimes, QuarantinedVersions};
 
 type VersionsByPath = BTreeMap<StorePathHash, BTreeSet<NarTag>>;
 

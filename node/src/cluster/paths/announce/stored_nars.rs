@@ -5,9 +5,9 @@ use attic_p2p::record::{NarTag, Record};
 use attic_store::{NarHash, StoreError};
 
 use crate::caches::SharedCache;
+use crate::caches::rows::for_each_row;
 use crate::cluster::context::ClusterContext;
 use crate::cluster::paths::announce::PathAnnouncer;
-use crate::local_node::rows::for_each_row;
 
 impl PathAnnouncer {
     /// Announces to the cache's readers that this node has a NAR.

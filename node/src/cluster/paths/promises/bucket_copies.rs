@@ -17,10 +17,10 @@ use tokio::time::timeout;
 use crate::bucket::ReadError;
 use crate::bucket::confirm::NarsToConfirm;
 use crate::cluster::context::ClusterContext;
-use crate::cluster::directory::view::PathKey;
 use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::network::query::HASHES_MAX;
 use crate::cluster::network::request::FindInBucket;
+use crate::directory::view::PathKey;
 use crate::sys::task::blocking;
 
 /// Runs these checks for eviction, handover and leaving, and caches the results. Only a recent result can clear a path

@@ -8,7 +8,7 @@ use attic_store::StorePathHash;
 use parking_lot::Mutex;
 
 use crate::api::cluster::CopyShortageCause;
-use crate::cluster::directory::view::PathKey;
+use crate::directory::view::PathKey;
 use crate::sys::clock::unix_now;
 
 /// The results of the last scans in `jobs/copies`. They are only reported, and never decide a copy or a deletion.

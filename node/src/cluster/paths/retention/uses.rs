@@ -10,14 +10,14 @@ use attic_store::liveness::{PathUseGraph, UnusedPaths};
 use attic_store::{CacheName, StoreError, StorePathHash};
 use thiserror::Error;
 
+use crate::caches::rows::{for_each_page, for_each_row};
 use crate::caches::{Cache, SharedCache};
 use crate::cluster::context::ClusterContext;
-use crate::cluster::directory::view::PathKey;
 use crate::cluster::log_writer::PendingCommit;
 use crate::cluster::paths::retention::{PathRetention, RetentionReason};
 use crate::cluster::replica::change_error::LogChangeError;
+use crate::directory::view::PathKey;
 use crate::local_node::retention_period;
-use crate::local_node::rows::{for_each_page, for_each_row};
 use crate::sys::clock::unix_now;
 
 impl PathRetention {

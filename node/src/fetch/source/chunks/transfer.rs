@@ -17,12 +17,12 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::caches::announced_nar::AnnouncedNar;
-use crate::cluster::directory::events::EventSubscription;
 use crate::cluster::exchange::BanCause;
 use crate::cluster::exchange::bucket::BUCKET;
 use crate::cluster::exchange::link::{
     DataRequest, PendingCall, ReplyData, ReplyEnvelope, ReplySender, matches_entry,
 };
+use crate::directory::events::EventSubscription;
 use crate::fetch::download::active::{Download, DownloadChangeWatcher};
 use crate::fetch::download::chunk_map::ChunkMap;
 use crate::fetch::download::error::DownloadError;

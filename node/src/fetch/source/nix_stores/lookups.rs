@@ -15,11 +15,11 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::time::timeout;
 
-use crate::cluster::directory::view::PathKey;
 use crate::cluster::network::nix_store_query::{
     NixStoreQuery, NixStoreReply, decode_paths, path_weight,
 };
 use crate::cluster::network::query::HASHES_MAX;
+use crate::directory::view::PathKey;
 use crate::fetch::source::nix_stores::link::MemberStoreLink;
 use crate::sys::expiring_map::{ExpiringMap, MapLimits};
 use crate::sys::task::spawn;

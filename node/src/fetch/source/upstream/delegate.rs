@@ -20,10 +20,10 @@ use tokio::sync::mpsc::Sender;
 use tokio::time::timeout;
 
 use crate::caches::Cache;
-use crate::cluster::directory::events::ClusterEvent;
 use crate::cluster::member::Member;
 use crate::cluster::network::query::NarPullRequest;
 use crate::cluster::requests::pull::{NarPullParams, PullTimeLimits};
+use crate::directory::events::ClusterEvent;
 use crate::fetch::download::publish::{PathToPublish, PublicationKind};
 use crate::sys::clock::unix_now;
 use crate::sys::expiring_map::{ExpiringMap, expiring_map};

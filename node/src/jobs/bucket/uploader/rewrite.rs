@@ -10,7 +10,7 @@ use attic_store::PackId;
 use attic_store::manifest::Manifest;
 
 use crate::caches::announced_nar::AnnouncedNar;
-use crate::cluster::directory::view::PathKey;
+use crate::directory::view::PathKey;
 use crate::jobs::bucket::backlog::WriteError;
 use crate::jobs::bucket::nar_downloader::download;
 use crate::jobs::bucket::packing::PathToUpload;

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use attic_store::StorePathHash;
 
 use crate::api::PlanRequest;
-use crate::local_node::removals::QuarantineTimes;
+use crate::caches::removals::QuarantineTimes;
 
 /// The sum of all plans of one session. A large closure is sent as several plans.
 #[derive(Default)]

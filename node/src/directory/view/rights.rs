@@ -8,7 +8,7 @@ use attic_p2p::record::CacheConfig;
 use attic_store::CacheName;
 
 use crate::api::token::TokenId;
-use crate::cluster::directory::view::DirectoryView;
+use crate::directory::view::DirectoryView;
 
 impl DirectoryView {
     pub(crate) fn may_read(&self, node: NodeId, cache: CacheId) -> bool {

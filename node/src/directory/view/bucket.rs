@@ -10,7 +10,7 @@ use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::{MemberAbilities, Record};
 use attic_store::StorePathHash;
 
-use crate::cluster::directory::view::{DirectoryView, PAGE_LEN, PathKey, ok_or_log};
+use crate::directory::view::{DirectoryView, PAGE_LEN, PathKey, ok_or_log};
 
 impl DirectoryView {
     /// Returns the keepers that have not left, possibly including this node.

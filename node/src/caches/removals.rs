@@ -23,7 +23,7 @@ pub(crate) struct RemovalLists {
 }
 
 impl RemovalLists {
-    pub(super) fn new(dir: PathBuf) -> Self {
+    pub(crate) fn new(dir: PathBuf) -> Self {
         Self {
             dir,
             writing: Mutex::default(),

@@ -16,7 +16,7 @@ use attic_store::StorePathHash;
 use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 
 use crate::bucket::SharedBucket;
-use crate::cluster::directory::log::LogFiles;
+use crate::directory::log::LogFiles;
 use crate::sys::log::chain;
 
 mod bucket;

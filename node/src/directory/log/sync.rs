@@ -14,7 +14,7 @@ use std::ops::DerefMut;
 use attic_p2p::log::LogError;
 use bytes::Bytes;
 
-use crate::cluster::directory::log::{LogFiles, at};
+use crate::directory::log::{LogFiles, at};
 
 impl LogFiles {
     /// Writes the staged segment, and syncs repairs and rewrites.

@@ -7,7 +7,7 @@ use attic_p2p::record::{CopyPolicy, MemberAbilities};
 
 use crate::api::advice::{add_right, allow_writing};
 use crate::caches::Cache;
-use crate::cluster::directory::view::DirectoryView;
+use crate::directory::view::DirectoryView;
 use crate::sys::clock::unix_now;
 
 impl DirectoryView {

@@ -9,7 +9,7 @@ use attic_p2p::wire::ChunkedNarId;
 use attic_store::pusher::FirstPushers;
 use attic_store::{NarHash, StorePathHash};
 
-use crate::cluster::directory::view::{DirectoryView, PAGE_LEN, PathKey, ok_or_log};
+use crate::directory::view::{DirectoryView, PAGE_LEN, PathKey, ok_or_log};
 
 impl DirectoryView {
     /// Looks up a path by hash part. An unreadable log yields `None`.

@@ -23,8 +23,8 @@ use attic_p2p::log::{LogError, LogStore};
 use attic_p2p::segment::{Segment, SegmentKind};
 use bytes::Bytes;
 
-use crate::cluster::directory::log::file::{COPY_EXTENSION, LogFile};
-use crate::cluster::directory::log::reserve::DiskReserve;
+use crate::directory::log::file::{COPY_EXTENSION, LogFile};
+use crate::directory::log::reserve::DiskReserve;
 use crate::sys::expiring_map::{ExpiringMap, MapLimits};
 
 mod file;

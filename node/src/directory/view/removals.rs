@@ -10,7 +10,7 @@ use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::{Pin, RemovalReason, TombstoneRecord};
 use attic_store::StorePathHash;
 
-use crate::cluster::directory::view::{DirectoryView, PathKey, ok_or_log};
+use crate::directory::view::{DirectoryView, PathKey, ok_or_log};
 use crate::sys::log::chain;
 
 impl DirectoryView {

@@ -4,7 +4,7 @@ use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::record::{CacheConfig, CacheRight};
 use attic_store::CacheName;
 
-use crate::cluster::directory::view::DirectoryView;
+use crate::directory::view::DirectoryView;
 
 impl DirectoryView {
     pub(crate) fn caches(&self) -> Vec<(CacheId, CacheName, CacheConfig)> {

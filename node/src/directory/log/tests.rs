@@ -6,7 +6,7 @@ use attic_p2p::record::Record;
 use attic_p2p::segment::{Segment, SegmentId, SegmentPosition};
 
 use super::*;
-use crate::cluster::directory::log::file::{HEAD_LEN, checksum, encode_entry};
+use crate::directory::log::file::{HEAD_LEN, checksum, encode_entry};
 
 fn node(n: u8) -> NodeId {
     Identity::from_seed([n; 32]).node_id()

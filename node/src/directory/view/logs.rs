@@ -8,7 +8,7 @@ use attic_p2p::log::LogStore;
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::replica::PeerLag;
 
-use crate::cluster::directory::view::{DirectoryView, ok_or_log};
+use crate::directory::view::{DirectoryView, ok_or_log};
 use crate::sys::clock::unix_now;
 
 impl DirectoryView {
