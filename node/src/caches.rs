@@ -37,6 +37,7 @@ pub(crate) mod blob;
 pub(crate) mod build_trace;
 mod cache;
 pub(crate) mod content_path;
+pub(crate) mod contents;
 mod conversions;
 pub(crate) mod debug_link;
 mod ended_keys;

@@ -17,6 +17,9 @@
 //! layer, it may hold the `Member` instead. It reaches the directory as `context.view`, and the local node
 //! as `context.local`.
 //!
+//! `CacheContents` (`caches/contents.rs`) says what a cache contains. It merges the store and the directory to find,
+//! list and search paths, and tells when one was last used and whether it was removed.
+//!
 //! # A fetch
 //!
 //! 1. `http/serve.rs` accepts the connection, and `http.rs` routes the request and checks the right to read.

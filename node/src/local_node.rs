@@ -16,6 +16,7 @@ use crate::api::StoreUsage;
 use crate::api::failure::Failure;
 use crate::bucket::prefixed::PrefixedBucket;
 use crate::caches::announce::ClusterPublishingSlot;
+use crate::caches::contents::CacheContents;
 use crate::caches::narinfo_memory::{NarinfoKey, NarinfoMemoryCache, RenderedNarinfo};
 use crate::caches::privacy::PrivacyChecker;
 use crate::caches::publish::Publisher;
@@ -49,7 +50,7 @@ pub(crate) struct LocalNode {
     pub(crate) nix_store: LocalNixStore,
     pub(crate) narinfos: Arc<NarinfoMemoryCache>,
     pub(crate) publisher: Publisher,
-    pub(crate) removals: RemovalLists,
+    pub(crate) removals: Arc<RemovalLists>,
     pub(crate) metrics: Metrics,
     pub(crate) traffic: TrafficRecorder,
     /// The cluster's S3 bucket and its name, if one is configured. It is set before the node enters a cluster.
@@ -69,19 +70,21 @@ impl LocalNode {
     ) -> Self {
         let narinfos = Arc::new(NarinfoMemoryCache::new(config.http.narinfo_memory));
         let caches = Arc::new(caches);
+        let data = DataDir::new(&config.data_dir);
+        let removals = Arc::new(RemovalLists::new(data.removed()));
         let publisher = Publisher {
             store: store.clone(),
             caches: Arc::clone(&caches),
             narinfos: Arc::clone(&narinfos),
+            removals: Arc::clone(&removals),
             cluster: ClusterPublishingSlot::default(),
         };
         let privacy = Arc::new(PrivacyChecker::new(&config.nix_store, publisher.clone()));
-        let data = DataDir::new(&config.data_dir);
         let former_ids = read_list(&data.former_ids()).unwrap_or_default();
         let former_ids = former_ids.lines().filter_map(|line| line.parse().ok());
         let local = Self {
             traffic: TrafficRecorder::open(data.traffic()),
-            removals: RemovalLists::new(data.removed()),
+            removals,
             data,
             nix_store: LocalNixStore::new(&config, Arc::clone(&privacy)),
             privacy,
@@ -112,12 +115,16 @@ impl LocalNode {
         self.caches.remember_foreign_keys(&private_keys::read())?;
         for cache in self.caches.snapshot().values() {
             if self.caches.may_miss_stored_paths(cache) {
-                let removed = self.removals.list(&cache.name)?.into_iter().collect();
+                let removed = self.removals.reasons(&cache.name)?.into_keys().collect();
                 self.caches
                     .remember_stored_paths(cache, &self.store, removed)?;
             }
         }
         Ok(())
+    }
+
+    pub(crate) fn contents<'a>(&'a self, cache: &'a Cache) -> CacheContents<'a> {
+        self.publisher.contents(cache)
     }
 
     /// The part of the bucket below `prefix`, and its name; `None` without a bucket.

@@ -10,8 +10,9 @@ use std::time::Duration;
 
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::CacheId;
+use attic_p2p::record::PathRecord;
 use attic_store::record::Pin;
-use attic_store::{CacheName, PathInfo, Store, StoreError, StorePathHash};
+use attic_store::{CacheName, Store, StoreError, StorePathHash};
 use parking_lot::Mutex;
 use tokio::sync::OwnedMutexGuard;
 use tokio_util::sync::CancellationToken;
@@ -214,7 +215,7 @@ impl Services {
             if cluster.context.is_keyless(cluster.context.me) {
                 KEYLESS_BUILDS.clone_into(why);
             } else if let Some(cache) = self.local.caches.find(name.as_str()) {
-                let command = cluster.context.view.command_to_allow_writing(&cache);
+                let command = self.local.publisher.command_to_allow_writing(&cache);
                 *why = format!("{why}: an administrator allows that with {command}");
             }
         }
@@ -292,9 +293,10 @@ impl Services {
         Some((cache.settings.shared_as?, cluster))
     }
 
-    fn announced_path(&self, cache: &Cache, hash: &StorePathHash) -> Option<PathInfo> {
-        let (shared, cluster) = self.as_shared(cache)?;
-        Some(cluster.context.view.path(shared.id, hash)?.info)
+    /// Returns a path that a peer has just reported, and whose record may not have arrived yet.
+    fn reported_path(&self, cache: &Cache, hash: &StorePathHash) -> Option<Arc<PathRecord>> {
+        let id = cache.settings.shared_as?;
+        self.cluster.get()?.member.finder.found_by_query(id, hash)
     }
 
     /// Returns a cache's pins, or those of one name. The cluster's logs take precedence, since the store's copy lags
@@ -310,14 +312,6 @@ impl Services {
             (None, Some(name)) => self.local.store.pins_named(&cache.name, name),
             (None, None) => self.local.store.pins(&cache.name),
         }
-    }
-
-    /// Looks a path up in the store, and then in the cluster's directory.
-    fn info(&self, cache: &Cache, hash: &StorePathHash) -> Result<Option<PathInfo>, StoreError> {
-        Ok(match self.local.store.path(&cache.name, hash)? {
-            Some(row) => Some(row.info),
-            None => self.announced_path(cache, hash),
-        })
     }
 
     /// The URL of a cache for Nix on this machine: loopback, if the node listens on all addresses.

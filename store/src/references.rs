@@ -1,4 +1,4 @@
-//! Answers queries about which store paths of a cache refer to which: closures and referrers. Does no I/O.
+//! Finds the store paths of a cache that refer to a given one. Does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,48 +6,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::narinfo::PathInfo;
 use crate::store_path::StorePathHash;
-
-#[derive(Clone, Debug, Default)]
-pub struct ReferenceGraph {
-    edges: BTreeMap<StorePathHash, Box<[StorePathHash]>>,
-}
-
-impl ReferenceGraph {
-    pub fn insert(&mut self, info: &PathInfo) {
-        let own = info.path.hash();
-        let hashes = info.references.iter().map(|path| *path.hash());
-        let others = hashes.filter(|hash| hash != own);
-        self.edges.insert(*own, others.collect());
-    }
-
-    /// The closure of `roots`, limited to paths in the cache.
-    pub fn closure(&self, roots: &BTreeSet<StorePathHash>) -> BTreeSet<StorePathHash> {
-        let mut open: Vec<_> = roots.iter().collect();
-        let mut closure = BTreeSet::new();
-        while let Some(path) = open.pop() {
-            if let Some(references) = self.edges.get(path)
-                && closure.insert(*path)
-            {
-                open.extend(references);
-            }
-        }
-        closure
-    }
-
-    /// The closure of `roots`, minus the paths that are `needed` and their closures.
-    ///
-    /// The roots are included even if they are needed.
-    pub fn removable(
-        &self,
-        roots: &BTreeSet<StorePathHash>,
-        needed: &BTreeSet<StorePathHash>,
-    ) -> BTreeSet<StorePathHash> {
-        let mut closure = self.closure(roots);
-        let needed = self.closure(needed);
-        closure.retain(|path| roots.contains(path) || !needed.contains(path));
-        closure
-    }
-}
 
 /// Finds the referrers of a path, without reading every path.
 ///
@@ -185,14 +143,6 @@ mod tests {
         }
     }
 
-    fn references(rows: &[(u8, &[u8])]) -> ReferenceGraph {
-        let mut references = ReferenceGraph::default();
-        for row in rows {
-            references.insert(&info(row));
-        }
-        references
-    }
-
     fn index(rows: &[(u8, &[u8])]) -> ReferrerIndex<PathInfo> {
         let mut index = ReferrerIndex::default();
         for row in rows {
@@ -215,38 +165,5 @@ mod tests {
 
     fn set(numbers: &[u8]) -> BTreeSet<StorePathHash> {
         numbers.iter().copied().map(hash).collect()
-    }
-
-    /// 1 → 2 → 3 → 2, 4 → 3; 9 is not in the cache.
-    const GRAPH: &[(u8, &[u8])] = &[(1, &[1, 2, 9]), (2, &[3]), (3, &[2]), (4, &[3]), (5, &[])];
-
-    #[test]
-    fn closures_end_at_the_edge_of_the_cache() {
-        let check = |roots: &[u8], searched: &[u8]| {
-            let closure = references(GRAPH).closure(&set(roots));
-            assert_eq!(closure, set(searched), "{roots:?}");
-        };
-        check(&[], &[]);
-        check(&[1], &[1, 2, 3]);
-        check(&[4, 5, 9], &[2, 3, 4, 5]);
-    }
-
-    /// Removing a closure leaves no other closure with a hole.
-    #[test]
-    fn shared_references_are_not_removable() {
-        let check = |roots: &[u8], searched: &[u8]| {
-            let closure = references(GRAPH).closure(&set(roots));
-            let mut free = closure.clone();
-            let Ok(()) = index(GRAPH).retain_unreferenced(&mut free, |info| {
-                let is_outside = !closure.contains(info.path.hash());
-                Ok::<_, Infallible>(is_outside.then(|| info.clone()))
-            });
-            let removable = references(GRAPH).removable(&set(roots), &(&closure - &free));
-            assert_eq!(removable, set(searched), "{roots:?}");
-        };
-        check(&[1], &[1]);
-        check(&[1, 4], &[1, 2, 3, 4]);
-        check(&[2], &[2]);
-        check(&[5], &[5]);
     }
 }

@@ -6,6 +6,7 @@ use std::error::Error;
 use std::fmt::{Display, Formatter, Result as FmtResult};
 use std::io::ErrorKind::{QuotaExceeded, StorageFull};
 
+use attic_p2p::log::LogError;
 use attic_store::{ImportError, StoreError};
 
 use crate::api::error_kind::ErrorKind;
@@ -118,6 +119,12 @@ impl From<StoreError> for Failure {
             StoreError::ReferenceEvicted { .. } => Self::reference_evicted(&error),
             error => Self::internal(error),
         }
+    }
+}
+
+impl From<LogError> for Failure {
+    fn from(error: LogError) -> Self {
+        Self::internal(error)
     }
 }
 

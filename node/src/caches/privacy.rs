@@ -16,16 +16,17 @@ use std::sync::Arc;
 use attic_p2p::ids::CacheId;
 use attic_store::{PathInfo, PublicKey, StoreDir, StorePathHash, TrustedKeys};
 
-use crate::caches::announce::{ClusterPublishing, LoggedPrivateCache};
 use crate::caches::audience::{
     Audience, AudienceInputs, PrivateCacheId, UnknownAudienceCause, decide_audience,
 };
+use crate::caches::private_caches::{LoggedPrivateCache, logged_private_caches};
 use crate::caches::private_history::short_hash;
 use crate::caches::publish::Publisher;
 use crate::caches::{Cache, CachesByName};
 use crate::config::NixStoreConfig;
 use crate::config::keys::NIXOS_KEY;
 use crate::config::nix_conf::trusted_keys;
+use crate::directory::view::DirectoryView;
 
 /// Creates the snapshots with which pushes, lookups and the shared Nix store check whether a path is private.
 pub(crate) struct PrivacyChecker {
@@ -39,7 +40,7 @@ pub(crate) struct PrivacyChecker {
 pub(crate) struct PrivacySnapshot<'a> {
     privacy: &'a PrivacyChecker,
     caches: Arc<CachesByName>,
-    pub(crate) cluster: Option<Arc<dyn ClusterPublishing>>,
+    pub(crate) view: Option<DirectoryView>,
     /// The private caches in the cluster's logs.
     logged: Vec<PrivateCacheId>,
     /// The tenants' private caches that the machine's Nix does not use, that is, whose keys it does not trust.
@@ -94,11 +95,11 @@ impl PrivacyChecker {
         let history = self.publisher.caches.private_history.len();
         let caches = self.publisher.caches.snapshot();
         let cluster = self.publisher.cluster.get();
-        let link = cluster.as_ref();
+        let view = cluster.as_ref().map(|cluster| cluster.view().clone());
         // The read keys are checked before the logs are read, or a key that arrives in between would hide that they
         // were incomplete.
-        let awaits_key = link.is_some_and(|link| link.is_awaiting_read_key());
-        let logged = link.map_or_else(Vec::new, |link| link.private_caches());
+        let awaits_key = cluster.is_some_and(|cluster| cluster.is_awaiting_read_key());
+        let logged = view.as_ref().map_or_else(Vec::new, logged_private_caches);
         let keys = self.publisher.caches.private_keys(&logged, foreign_keys);
         let mut unused_caches = self.tenant_caches(&caches, &logged);
         if !unused_caches.is_empty() {
@@ -111,7 +112,7 @@ impl PrivacyChecker {
         let needs_logs =
             |cache: PrivateCacheId| cache.id.is_some() && !unused_caches.contains(&cache);
         let mut private = caches.values().filter_map(|cache| cache.as_private());
-        let unknown_cause = match &cluster {
+        let unknown_cause = match &view {
             Some(_) if awaits_key => Some(UnknownAudienceCause::MissingReadKey),
             None if private.any(needs_logs) => Some(UnknownAudienceCause::LogsNotRead),
             Some(_) | None => None,
@@ -128,7 +129,7 @@ impl PrivacyChecker {
             unused_caches,
             keys,
             caches,
-            cluster,
+            view,
             unknown_cause,
         }
     }
@@ -308,8 +309,10 @@ impl PrivacySnapshot<'_> {
             }
         }
         for cache in &self.logged {
-            if let Some(cluster) = &self.cluster
-                && cache.id.is_some_and(|id| cluster.has_or_had(id, hash))
+            if let Some(view) = &self.view
+                && cache
+                    .id
+                    .is_some_and(|id| view.directory().has_ever_had(id, *hash))
             {
                 private_caches.push(cache.clone());
             }
@@ -379,21 +382,14 @@ impl PrivacySnapshot<'_> {
 
     /// Whether the cache has the path with these contents now, on any member.
     fn has_version(&self, cache: &Cache, info: &PathInfo) -> bool {
-        let Publisher { store, cluster, .. } = &self.privacy.publisher;
-        let row = store.listed_path(&cache.name, info.path.hash());
-        matches!(row, Ok(Some(row)) if row.info.nar_hash == info.nar_hash)
-            || cluster
-                .for_cache(cache)
-                .is_some_and(|(id, cluster)| cluster.has_version(id, info))
+        let contents = self.privacy.publisher.contents(cache);
+        contents.has_version(info).unwrap_or(false)
     }
 
     /// Whether the cache has the path now, on any member.
     fn has(&self, cache: &Cache, hash: &StorePathHash) -> bool {
-        let Publisher { store, cluster, .. } = &self.privacy.publisher;
-        matches!(store.listed_path(&cache.name, hash), Ok(Some(_)))
-            || cluster
-                .for_cache(cache)
-                .is_some_and(|(id, cluster)| cluster.is_announced(id, hash))
+        let contents = self.privacy.publisher.contents(cache);
+        contents.has(hash).unwrap_or(false)
     }
 }
 

@@ -4,12 +4,33 @@
 
 use attic_store::{PublicKey, Store, StorePathHash};
 
-use crate::caches::announce::LoggedPrivateCache;
 use crate::caches::audience::PrivateCacheId;
 use crate::caches::private_history::HistoryUpdate;
+use crate::caches::rows::for_each_row;
 use crate::caches::{Cache, CacheError, CacheRegistry};
+use crate::directory::view::DirectoryView;
 use crate::sys::file::FileError;
 use crate::sys::log::chain;
+
+/// A private cache as the logs describe it.
+pub(super) struct LoggedPrivateCache {
+    pub(super) cache: PrivateCacheId,
+    pub(super) is_tenant_cache: bool,
+    keys: Vec<PublicKey>,
+}
+
+/// Returns the private caches whose records this node can read, destroyed ones included.
+pub(super) fn logged_private_caches(view: &DirectoryView) -> Vec<LoggedPrivateCache> {
+    let directory = view.directory();
+    directory
+        .private_caches()
+        .map(|(id, config)| LoggedPrivateCache {
+            cache: PrivateCacheId::from_config(id, config),
+            is_tenant_cache: directory.tenant_mark(id).is_some_and(|mark| mark.is_set),
+            keys: config.public_keys.clone(),
+        })
+        .collect()
+}
 
 impl CacheRegistry {
     /// Records paths of a private cache. Call this before they enter the cache, so that a crash forgets none.
@@ -63,11 +84,10 @@ impl CacheRegistry {
         let Some(private) = cache.as_private() else {
             return Ok(());
         };
-        let mut page = store.paths(&cache.name, None, PATHS_PER_PAGE)?;
-        while !page.is_empty() {
-            paths.extend(page.iter().map(|row| *row.info.path.hash()));
-            page = store.paths(&cache.name, paths.last().copied(), PATHS_PER_PAGE)?;
-        }
+        for_each_row(store, cache, |row| {
+            paths.push(*row.info.path.hash());
+            Ok(())
+        })?;
         let contents = HistoryUpdate {
             paths: &paths,
             has_stored_paths: true,
@@ -148,5 +168,3 @@ impl CacheRegistry {
         [cache.own_keys.keys(), &ended].concat()
     }
 }
-
-const PATHS_PER_PAGE: usize = 4096;

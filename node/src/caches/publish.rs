@@ -10,16 +10,20 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use attic_p2p::membership::time::UnixTime;
 use attic_store::pusher::FirstPushers;
 use attic_store::record::PathRow;
 use attic_store::{NarHash, PathInfo, PublicKey, Store, StoreError, StorePathHash};
 
-use crate::api::advice::allow_writing;
+use crate::api::advice::{add_right, allow_writing};
 use crate::caches::announce::{ANNOUNCE_BATCH_LEN, AnnounceCause, ClusterPublishingSlot};
+use crate::caches::contents::CacheContents;
 use crate::caches::narinfo_memory::NarinfoMemoryCache;
 use crate::caches::publish_error::PublishError;
 use crate::caches::push::PushAttribution;
 use crate::caches::quota::QuotaReservation;
+use crate::caches::removals::RemovalLists;
+use crate::caches::rows::for_each_page;
 use crate::caches::signatures::{
     check_required, check_signatures, is_signed, sign, sign_verified, sort_signatures,
     without_signatures,
@@ -33,6 +37,7 @@ pub(crate) struct Publisher {
     pub(crate) store: Store,
     pub(crate) caches: Arc<CacheRegistry>,
     pub(crate) narinfos: Arc<NarinfoMemoryCache>,
+    pub(crate) removals: Arc<RemovalLists>,
     pub(crate) cluster: ClusterPublishingSlot,
 }
 
@@ -58,6 +63,10 @@ pub(crate) struct PushAndUseTimes {
 }
 
 impl Publisher {
+    pub(crate) fn contents<'a>(&'a self, cache: &'a Cache) -> CacheContents<'a> {
+        CacheContents::new(&self.store, &self.removals, self.cluster.view(), cache)
+    }
+
     /// Publishes paths with one commit. Results are in the order of `infos`: `Ok` paths are durable and visible,
     /// failed paths changed nothing. If the batch exceeds the quota, no path is published.
     ///
@@ -213,10 +222,8 @@ impl Publisher {
         was_in_cache: bool,
     ) -> bool {
         let before = row.pushers.clone();
-        if before.is_empty()
-            && let Some((id, cluster)) = self.cluster.for_cache(cache)
-        {
-            row.pushers = cluster.pushers(id, &row.info);
+        if before.is_empty() && cache.settings.shared_as.is_some() {
+            row.pushers = self.contents(cache).recorded_pushers(&row.info);
         }
         let hash = row.info.path.hash();
         let came_from_member = was_in_cache || !row.pushers.is_empty();
@@ -318,17 +325,13 @@ impl Publisher {
         // A path that is being signed with earlier keys must be stored before the pages are read.
         cache.lifecycle.paths.wait_for_release();
         let mut changed = 0;
-        let mut after = None;
-        loop {
-            let page = self.store.paths(&cache.name, after, SIGN_PAGE)?;
-            let Some(last) = page.last() else {
-                return Ok(changed);
-            };
-            after = Some(*last.info.path.hash());
+        for_each_page(&self.store, cache, |page| {
             let hashes: Vec<_> = page.iter().map(|row| *row.info.path.hash()).collect();
             let change_page = || self.change_page(cache, &hashes, change);
             changed += cache.lifecycle.while_alive(change_page).unwrap_or(Ok(0))?;
-        }
+            Ok::<_, StoreError>(())
+        })?;
+        Ok(changed)
     }
 
     /// Removes signatures by the `old` keys from every path that has another valid cache signature.
@@ -419,9 +422,11 @@ impl Publisher {
         if arrival == PathArrival::Offered {
             return 0;
         }
-        self.cluster
-            .for_cache(cache)
-            .map_or_else(unix_now, |(id, cluster)| cluster.push_time(id, hash))
+        let now = unix_now();
+        match self.cluster.for_cache(cache) {
+            Some((id, cluster)) => cluster.view().push_time(id, hash, UnixTime(now)).0,
+            None => now,
+        }
     }
 
     /// Checks a path against its NAR, merges it with the stored row, and signs it. The caller holds the path's lock.
@@ -487,12 +492,23 @@ impl Publisher {
         why.map_or(Ok(()), |why| Err(PublishError::Excluded(why)))
     }
 
-    fn no_key_error(&self, cache: &Cache) -> PublishError {
-        let command = match self.cluster.for_cache(cache) {
-            Some((_, cluster)) => cluster.command_to_allow_writing(cache),
-            None => allow_writing(cache.name.as_str()),
+    pub(crate) fn no_key_error(&self, cache: &Cache) -> PublishError {
+        PublishError::NoKey(format!(
+            "this node does not have the key of cache {}: if it has left its cluster, join again; otherwise the key \
+             has not come yet, or an administrator has to run {}",
+            cache.name,
+            self.command_to_allow_writing(cache)
+        ))
+    }
+
+    /// The command with which an administrator lets this node write `cache` too.
+    pub(crate) fn command_to_allow_writing(&self, cache: &Cache) -> String {
+        let name = cache.settings.founded_as.as_ref().unwrap_or(&cache.name);
+        let Some(own) = self.cluster.view().and_then(|view| view.member(view.me)) else {
+            return allow_writing(name.as_str());
         };
-        PublishError::no_key(&cache.name, &command)
+        let arguments = add_right(own.node, "--write", own.scopes.write(), name.as_str());
+        format!("`sudo attic-node {arguments}`")
     }
 
     fn commit_and_announce(
@@ -537,8 +553,11 @@ impl Publisher {
                 .map_err(|error| PublishError::PrivateHistory(Arc::new(error)))?;
         }
         let is_elsewhere = |hash: &StorePathHash| {
-            let shared = self.cluster.for_cache(cache);
-            shared.is_some_and(|(id, cluster)| cluster.is_stored_elsewhere(id, hash))
+            self.cluster.for_cache(cache).is_some_and(|(id, cluster)| {
+                let record = cluster.view().path(id, hash);
+                record
+                    .is_some_and(|record| !cluster.view().holders(&record.info.nar_hash).is_empty())
+            })
         };
         let committed = match arrival {
             _ if rows.is_empty() => Ok(()),

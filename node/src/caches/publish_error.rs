@@ -56,14 +56,6 @@ pub(crate) enum PublishError {
 }
 
 impl PublishError {
-    /// `command` lets this node write the cache.
-    pub(crate) fn no_key(cache: &CacheName, command: &str) -> Self {
-        Self::NoKey(format!(
-            "this node does not have the key of cache {cache}: if it has left its cluster, join again; otherwise the \
-             key has not come yet, or an administrator has to run {command}"
-        ))
-    }
-
     /// Whether a retry of the same push may succeed.
     pub(crate) fn is_transient(&self) -> bool {
         matches!(

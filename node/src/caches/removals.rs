@@ -1,10 +1,10 @@
 //! Remembers the paths removed from caches that no cluster shares, so that a later import does not bring them back.
 //! Automatic pushes must not undo a quarantine either. Methods block on the disk.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use attic_p2p::record::NarTag;
+use attic_p2p::record::{NarTag, RemovalReason};
 use attic_store::{CacheName, StorePathHash};
 use parking_lot::Mutex;
 
@@ -58,10 +58,22 @@ impl RemovalLists {
         self.prepend(&self.quarantines_file(cache), lines, 2 * PATHS_MAX)
     }
 
-    /// Reads the removed paths of a cache, including those that were pushed again since.
-    pub(crate) fn list(&self, cache: &CacheName) -> Result<BTreeSet<StorePathHash>, FileError> {
-        let text = read(&self.file(cache))?;
-        Ok(text.lines().flat_map(str::parse).collect())
+    /// Reads the removed and the quarantined paths of a cache, including those that were pushed again since.
+    pub(crate) fn reasons(
+        &self,
+        cache: &CacheName,
+    ) -> Result<BTreeMap<StorePathHash, RemovalReason>, FileError> {
+        let mut reasons = BTreeMap::new();
+        for hash in read(&self.file(cache))?
+            .lines()
+            .flat_map(str::parse::<StorePathHash>)
+        {
+            reasons.insert(hash, RemovalReason::Removed);
+        }
+        for hash in self.quarantines(cache)?.into_keys() {
+            reasons.insert(hash, RemovalReason::Quarantine);
+        }
+        Ok(reasons)
     }
 
     /// Reads the quarantined paths of a cache, including those that were pushed again since.

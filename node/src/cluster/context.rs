@@ -12,7 +12,9 @@ use attic_p2p::network::NetworkHandle;
 use parking_lot::Mutex;
 
 use crate::bucket::SharedBucket;
+use crate::caches::Cache;
 use crate::caches::audience::{Audience, PrivateCacheId, UnknownAudienceCause};
+use crate::caches::contents::CacheContents;
 use crate::cluster::exchange::ChunkExchange;
 use crate::cluster::log_writer::LogWriter;
 use crate::cluster::membership::members::{MembershipState, now};
@@ -53,6 +55,12 @@ impl ClusterContext {
     ) -> T {
         let context = self.clone();
         blocking(move || work(&context)).await
+    }
+
+    /// Unlike `LocalNode::contents`, this has the directory even while the membership starts or ends.
+    pub(crate) fn contents<'a>(&'a self, cache: &'a Cache) -> CacheContents<'a> {
+        let view = Some(self.view.clone());
+        CacheContents::new(&self.local.store, &self.local.removals, view, cache)
     }
 
     /// Returns how long a lookup may wait for members.

@@ -5,6 +5,7 @@
 
 use std::ops::Deref;
 use std::sync::Arc;
+use std::time::Duration;
 
 use attic_p2p::buffered_log::MemoryFallbackLog;
 use attic_p2p::directory::Directory;
@@ -17,6 +18,7 @@ use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 
 use crate::bucket::SharedBucket;
 use crate::directory::log::LogFiles;
+use crate::sys::expiring_map::{ExpiringMap, expiring_map};
 use crate::sys::log::chain;
 
 mod bucket;
@@ -37,6 +39,8 @@ pub(crate) struct DirectoryView {
     sync_lock: Arc<Mutex<()>>,
     /// The cluster's S3 bucket. It is `None` on a member without access to it.
     bucket: Option<Arc<SharedBucket>>,
+    /// The paths that this node is removing, and that the directory may still have.
+    hidden: Arc<Mutex<ExpiringMap<PathKey, ()>>>,
     pub(crate) me: NodeId,
 }
 
@@ -65,6 +69,7 @@ impl DirectoryView {
             replica,
             sync_lock: Arc::default(),
             bucket,
+            hidden: Arc::new(Mutex::new(expiring_map(HIDDEN_TTL, HIDDEN_MAX))),
             me,
         }
     }
@@ -126,3 +131,6 @@ fn ok_or_log<T>(result: Result<Option<T>, LogError>) -> Option<T> {
 
 /// The number of paths that a scan reads each time it locks the directory.
 const PAGE_LEN: usize = 1 << 12;
+/// A path is served again after this time if its removal has not reached the log.
+const HIDDEN_TTL: Duration = Duration::from_secs(30);
+const HIDDEN_MAX: usize = 1 << 14;

@@ -180,9 +180,6 @@ impl PathResolver {
         if location == ClientLocation::Remote {
             let own_store = OwnStoreSource {
                 local: Arc::clone(&self.local),
-                view: cluster
-                    .as_ref()
-                    .map(|cluster| cluster.member.context.view.clone()),
             };
             sources.push(ranked(Arc::new(own_store), NO_DELAY, false));
         }

@@ -9,17 +9,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use attic_p2p::copies::SweepDepth;
-use attic_p2p::ids::CacheId;
 use attic_store::{PathInfo, StoreError, StorePathHash};
 use tokio::time::{Instant, sleep_until};
 
 use crate::caches::Cache;
+use crate::caches::contents::CacheContents;
 use crate::caches::debug_link::DEBUG_LINKS;
-use crate::caches::rows::for_each_row;
 use crate::cluster::log_writer::PendingCommit;
 use crate::cluster::paths::debug_links;
 use crate::cluster::replica::change_error::log_failure;
-use crate::directory::view::DirectoryView;
 use crate::jobs::context::JobContext;
 use crate::local_node::LocalNode;
 use crate::local_node::attachments::{LOGS, REALISATIONS, realised_path};
@@ -104,19 +102,13 @@ fn attach_in_cache(
     to_skip: &mut BTreeSet<(u32, String)>,
 ) -> Result<(), StoreError> {
     let local = &*jobs.local;
-    let member = jobs.cluster.get();
-    let paths = PathMatcher {
-        local,
-        cache,
-        announced: match (cache.settings.shared_as, &member) {
-            (Some(id), Some(member)) => Some((id, &member.context.view)),
-            _ => None,
-        },
-    };
+    let contents = local.contents(cache);
     let mut logs = local.store.unattached_keys(&cache.name, LOGS)?;
     logs.retain(|key| !to_skip.contains(&(cache.serial, key.clone())));
-    let mut matched = paths.match_realisations()?;
-    matched.extend(paths.match_logs(&mut logs)?);
+    let mut matched = match_realisations(local, cache)?;
+    // An output is usually here, which saves reading the cluster's records.
+    matched.extend(match_logs(&contents.stored_part(), &mut logs)?);
+    matched.extend(match_logs(&contents, &mut logs)?);
     for batch in matched.chunks(ATTACHMENTS_PER_WRITE) {
         let attach = || local.store.attach(&cache.name, batch);
         cache.lifecycle.while_alive(attach).transpose()?;
@@ -161,71 +153,42 @@ fn announce_debug_links(
     Ok(())
 }
 
-/// Finds the path that an upload belongs to, among a cache's paths on this node and in its cluster.
-struct PathMatcher<'a> {
-    local: &'a LocalNode,
-    cache: &'a Cache,
-    /// For a shared cache, its id in the cluster and the directory of the paths that members have announced.
-    announced: Option<(CacheId, &'a DirectoryView)>,
-}
-
 /// Pairs of a path and the key of an upload that belongs to it.
 type AttachmentLinks = Vec<(StorePathHash, String)>;
 
-impl PathMatcher<'_> {
-    fn match_realisations(&self) -> Result<AttachmentLinks, StoreError> {
-        let store = &self.local.store;
-        let name = &self.cache.name;
-        let mut links = Vec::new();
-        for prefix in REALISATIONS {
-            for key in store.unattached_keys(name, prefix)? {
-                let text = store.blob(name, &key)?;
-                let Some(hash) = text.and_then(|text| realised_path(&text)) else {
-                    continue;
-                };
-                let is_announced = self
-                    .announced
-                    .is_some_and(|(id, view)| view.is_announced(id, &hash));
-                if is_announced || store.listed_path(name, &hash)?.is_some() {
-                    links.push((hash, key));
-                }
+fn match_realisations(local: &LocalNode, cache: &Cache) -> Result<AttachmentLinks, StoreError> {
+    let contents = local.contents(cache);
+    let mut links = Vec::new();
+    for prefix in REALISATIONS {
+        for key in local.store.unattached_keys(&cache.name, prefix)? {
+            if let Some(text) = local.store.blob(&cache.name, &key)?
+                && let Some(hash) = realised_path(&text)
+                && contents.has(&hash)?
+            {
+                links.push((hash, key));
             }
         }
-        Ok(links)
     }
-
-    /// Finds an output of each build log's derivation, here or else in the cluster. Unmatched logs remain in `logs`.
-    fn match_logs(&self, logs: &mut BTreeSet<String>) -> Result<AttachmentLinks, StoreError> {
-        let mut links = Vec::new();
-        if !logs.is_empty() {
-            for_each_row(self.local, self.cache, |row| {
-                links.extend(match_log(&row.info, logs));
-                Ok(())
-            })?;
-        }
-        remove_matched(logs, &links);
-        if !logs.is_empty()
-            && let Some((id, view)) = self.announced
-        {
-            let records = view
-                .hashes(id)
-                .filter_map(|hash| view.unverified_path(id, &hash));
-            links.extend(records.filter_map(|record| match_log(&record.info, logs)));
-        }
-        remove_matched(logs, &links);
-        Ok(links)
-    }
+    Ok(links)
 }
 
-fn match_log(info: &PathInfo, logs: &BTreeSet<String>) -> Option<(StorePathHash, String)> {
-    let key = info.log_key().filter(|key| logs.contains(key))?;
-    Some((*info.path.hash(), key))
-}
-
-fn remove_matched(logs: &mut BTreeSet<String>, links: &AttachmentLinks) {
-    for (_, key) in links {
-        logs.remove(key);
+/// Finds the outputs of each build log's derivation. Unmatched logs remain in `logs`.
+fn match_logs(
+    contents: &CacheContents<'_>,
+    logs: &mut BTreeSet<String>,
+) -> Result<AttachmentLinks, StoreError> {
+    let mut links = Vec::new();
+    if logs.is_empty() {
+        return Ok(links);
     }
+    let has_log = |info: &PathInfo| info.log_key().is_some_and(|key| logs.contains(&key));
+    for info in contents.search(None, usize::MAX, Duration::MAX, has_log)? {
+        if let Some(key) = info.log_key() {
+            logs.remove(&key);
+            links.push((*info.path.hash(), key));
+        }
+    }
+    Ok(links)
 }
 
 /// The minimum pause between runs, so that one scan covers all uploads of a push.

@@ -54,12 +54,11 @@ pub(super) struct BadInputsVersion {
 
 impl BadInputsVersion {
     pub(super) fn new(privacy: &PrivacySnapshot, cache: CacheId) -> Self {
-        let cluster = privacy.cluster.as_ref();
+        let view = privacy.view.as_ref();
         Self {
             cache,
             privacy: privacy.version.clone(),
-            quarantine_times: cluster
-                .map_or_else(Vec::new, |cluster| cluster.quarantine_times(cache)),
+            quarantine_times: view.map_or_else(Vec::new, |view| view.quarantine_times(cache)),
         }
     }
 }

@@ -85,7 +85,7 @@ impl BucketNarOffers {
         // Some member must have announced a path of this cache with this NAR and this manifest.
         let record = view.path_at(view.dots_of_object(cache, &object).pop()?)?;
         let nar = AnnouncedNar::of(&record);
-        let was_just_removed = self.member.finder.is_hidden(cache, record.info.path.hash());
+        let was_just_removed = view.is_hidden(cache, record.info.path.hash());
         // A writer could announce the hashes of another cache's private NAR. `may_reuse` rules that out.
         (!was_just_removed && self.member.provenance.may_reuse(&nar)).then_some(nar)
     }

@@ -17,7 +17,6 @@ use tokio::time::timeout;
 use crate::api::diagnosis::PathOfferStatus;
 use crate::cluster::context::ClusterContext;
 use crate::cluster::network::nix_store_query::{NixStoreQuery, NixStoreReply};
-use crate::cluster::requests::nix_store_access::is_barred_from_stores;
 use crate::directory::events::{ClusterEvent, EventSubscription};
 use crate::local_node::LocalNode;
 use crate::local_node::delta_base::BaseError;
@@ -396,7 +395,7 @@ impl NixStoreProvider {
             return PathOfferStatus::NotShared;
         }
         let may_know = || !self.context.audience((id, hash), vec![member]).is_empty();
-        if is_barred_from_stores(&self.context.view, id, &hash) || !may_know() {
+        if self.context.view.is_barred_from_stores(id, &hash) || !may_know() {
             return PathOfferStatus::default();
         }
         local

@@ -131,11 +131,12 @@ impl TrackedFetch {
             Some(hash) => vec![hash],
             None => store.paths_with_nar(&self.cache.name, &self.nar, CANDIDATES_MAX)?,
         };
+        let contents = self.services.local.contents(&self.cache);
         let mut infos = Vec::new();
         for hash in &hashes {
             infos.extend(match &self.info {
                 Some(info) if info.path.hash() == hash => Some(info.clone()),
-                Some(_) | None => self.services.info(&self.cache, hash)?,
+                Some(_) | None => contents.info(hash)?,
             });
         }
         infos.retain(|info| info.nar_hash == self.nar && info.path.name() != samples::SAMPLE_NAME);

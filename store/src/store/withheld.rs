@@ -21,7 +21,7 @@ impl Store {
         }
     }
 
-    pub(super) fn is_withheld(&self, cache: &CacheName, hash: &StorePathHash) -> bool {
+    pub fn is_withheld(&self, cache: &CacheName, hash: &StorePathHash) -> bool {
         let withheld = self.inner.withheld.read();
         let paths = withheld.get(cache);
         paths.is_some_and(|paths| paths.contains_key(hash))

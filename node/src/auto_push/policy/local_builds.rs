@@ -7,6 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use attic_p2p::ids::CacheId;
+use attic_p2p::record::NarTag;
 
 use crate::api::path_filter::{QueuePushTarget, UpstreamKeys};
 use crate::auto_push::policy::attributes::{PathPrivacy, PushOptions, PushTrigger};
@@ -79,13 +80,13 @@ impl BuildEvaluator<'_> {
         let Some(id) = self.cache.settings.shared_as else {
             return PathCacheStatus::default();
         };
-        let cluster = self.privacy.cluster.as_ref();
+        let view = self.privacy.view.as_ref();
+        let nar = NarTag::of(&input.nar_hash());
         PathCacheStatus {
             privacy: self.privacy_of(id, input),
             // The first check is cheap, and often saves the signature verification of the second.
             is_published: input.is_from(upstream) || self.privacy.is_published(&input.info()),
-            quarantine: cluster
-                .and_then(|cluster| cluster.quarantine(id, input.path.hash(), &input.nar_hash())),
+            quarantine: view.and_then(|view| view.quarantine(id, *input.path.hash(), nar)),
         }
     }
 

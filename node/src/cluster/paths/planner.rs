@@ -107,7 +107,7 @@ impl PathPlanner {
         }
         for cache in local.caches.shared() {
             let members = self.context.cache_members(cache.id);
-            for_each_page(local, &cache, |rows| {
+            for_each_page(&local.store, &cache, |rows| {
                 let mut found = Vec::new();
                 for row in rows {
                     let push = (&row.info, UnixTime(row.pushed_at));
@@ -131,7 +131,7 @@ impl PathPlanner {
         // This comes first, because a pin would bring back the paths that have expired without it.
         self.retention.drop_withdrawn_pins(cache)?;
         let mut remaining = DeferredActions::new();
-        for_each_page(local, cache, |rows| {
+        for_each_page(&local.store, cache, |rows| {
             let inspector = self.inspector(cache, PlanTrigger::Rejoin);
             let mut actions = DeferredActions::new();
             for row in rows {

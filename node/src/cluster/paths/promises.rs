@@ -295,7 +295,7 @@ impl PromiseLedger {
                 continue;
             }
             let mut intact = Vec::new();
-            for_each_row(local, &cache, |row| {
+            for_each_row(&local.store, &cache, |row| {
                 if !local.store.is_damaged(&row.info.nar_hash) {
                     intact.push(PathVersion::of(&row.info).tag());
                 }

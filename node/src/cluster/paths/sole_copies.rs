@@ -1,12 +1,13 @@
 //! Finds the paths of which this node has the only copy, or that no server has.
 
-use std::collections::BTreeSet;
+use std::convert::Infallible;
 
 use attic_p2p::copies::{CacheMembers, RemoteCopyStatus};
 use attic_store::{PathInfo, StorePathHash};
 
 use crate::api::path_filter::UpstreamKeys;
 use crate::caches::SharedCache;
+use crate::caches::contents::{CachedPath, closure};
 use crate::cluster::context::ClusterContext;
 use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::provenance::is_upstream;
@@ -82,39 +83,32 @@ impl SoleCopyFinder<'_> {
         Some(store.path(&self.cache.name, hash).ok()??.info)
     }
 
+    fn known_path(&self, hash: &StorePathHash) -> Option<CachedPath> {
+        let contents = self.context.contents(&self.cache);
+        contents.unverified_path(hash).ok()?
+    }
+
     fn known_info(&self, hash: &StorePathHash) -> Option<PathInfo> {
-        let view = &self.context.view;
-        self.stored_info(hash)
-            .or_else(|| Some(view.unverified_path(self.cache.id, hash)?.info))
+        self.known_path(hash).map(CachedPath::into_info)
     }
 
     /// Returns whether only CI jobs other than this node have pushed the path.
     fn is_job_build(&self, hash: &StorePathHash) -> bool {
-        let context = self.context;
-        let pushers = match context.local.store.path(&self.cache.name, hash) {
-            Ok(Some(row)) => row.pushers,
-            Ok(None) | Err(_) => {
-                let record = context.view.unverified_path(self.cache.id, hash);
-                record.map(|record| record.pushers).unwrap_or_default()
-            }
+        let pushers = match self.known_path(hash) {
+            Some(CachedPath::Stored(row)) => row.pushers,
+            Some(CachedPath::Announced(record)) => record.pushers,
+            None => return false,
         };
         !pushers.is_empty()
-            && !pushers.contains(context.me.as_bytes())
+            && !pushers.contains(self.context.me.as_bytes())
             && pushers.iter().all(|pusher| pusher.is_job)
     }
 
     /// Returns the sorted closure of `roots`, as far as the cache knows their references.
     pub(crate) fn closure(&self, roots: &[StorePathHash]) -> Vec<StorePathHash> {
-        let mut closure = BTreeSet::new();
-        let mut to_visit = roots.to_vec();
-        while let Some(hash) = to_visit.pop() {
-            if closure.insert(hash)
-                && let Some(info) = self.known_info(&hash)
-            {
-                to_visit.extend(info.references.iter().map(|path| *path.hash()));
-            }
-        }
-        closure.into_iter().collect()
+        let find = |hash: &StorePathHash| Ok::<_, Infallible>(self.known_info(hash));
+        let Ok(reached) = closure(roots.iter().copied(), find);
+        reached.into_iter().collect()
     }
 
     /// Returns the stored paths among these that are only here.

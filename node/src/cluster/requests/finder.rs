@@ -52,8 +52,6 @@ struct FinderState {
     is_sending: bool,
     /// Peer replies that the directory may not reflect yet, newest last.
     results: VecDeque<CachedPeerRecord>,
-    /// Local removals that the directory may not reflect yet.
-    removed: BTreeMap<PathKey, Instant>,
     /// When a peer that responds did not have a NAR that it had announced. Any valid record from it clears its entries.
     undelivered: BTreeMap<(NodeId, NarHash), Instant>,
 }
@@ -93,7 +91,7 @@ impl PathFinder {
         hash: StorePathHash,
     ) -> Result<Arc<PathRecord>, MissReason> {
         let deadline = tokio::time::Instant::now() + self.context.lookup_deadline();
-        if self.is_hidden(cache, &hash) {
+        if self.context.view.is_hidden(cache, &hash) {
             return Err(MissReason::Removed);
         }
         let mut announced = Vec::new();
@@ -162,7 +160,7 @@ impl PathFinder {
     ) -> Option<Arc<PathRecord>> {
         let look_up = || async { self.in_directory(cache, hash).await.ok_or(()) };
         let record = self.sync.look_up(look_up).await.ok()?;
-        if self.is_hidden(cache, &hash) {
+        if self.context.view.is_hidden(cache, &hash) {
             return None;
         }
         Some(record)
@@ -209,7 +207,8 @@ impl PathFinder {
                 named.or_else(|| view.nar_path(cache, &nar)).map(Arc::new)
             });
             let record = (announced.await).or_else(|| self.nar_found_by_query(cache, nar));
-            let record = record.filter(|record| !self.is_hidden(cache, record.info.path.hash()));
+            let view = &self.context.view;
+            let record = record.filter(|record| !view.is_hidden(cache, record.info.path.hash()));
             record.ok_or(())
         };
         self.sync.look_up(look_up).await.ok()
@@ -291,29 +290,20 @@ impl PathFinder {
 
     /// Drops cached replies for a path once the directory has an update for it.
     pub(crate) fn forget(&self, cache: CacheId, hash: &StorePathHash) {
-        let mut state = self.state.lock();
         let key = (cache, *hash);
+        self.context.view.stop_hiding(key);
+        let mut state = self.state.lock();
         state.results.retain(|reply| key_of(&reply.record) != key);
-        state.removed.remove(&key);
     }
 
     /// Hides locally removed paths until the directory reflects the removal.
     pub(crate) fn hide(&self, cache: CacheId, hashes: &[StorePathHash]) {
-        let keys = hashes.iter().map(|hash| (cache, *hash));
-        let all: BTreeSet<PathKey> = keys.clone().collect();
-        let hidden = keys.take(CACHED_MAX).map(|key| (key, Instant::now()));
+        self.context.view.hide(cache, hashes);
+        let all: BTreeSet<PathKey> = hashes.iter().map(|hash| (cache, *hash)).collect();
         let mut state = self.state.lock();
-        state.removed.retain(|_, at| at.elapsed() < CACHED_TTL);
-        state.removed.extend(hidden);
         state
             .results
             .retain(|reply| !all.contains(&key_of(&reply.record)));
-    }
-
-    /// Returns whether a path was just removed here, and the directory may still have it.
-    pub(crate) fn is_hidden(&self, cache: CacheId, hash: &StorePathHash) -> bool {
-        let at = self.state.lock().removed.get(&(cache, *hash)).copied();
-        at.is_some_and(|at| at.elapsed() < CACHED_TTL)
     }
 
     pub(crate) fn found_by_query(
@@ -555,5 +545,5 @@ const QUERIES_MAX: usize = 1024;
 /// A cached reply must live longer than gossip takes to deliver the record.
 const CACHED_TTL: Duration = Duration::from_secs(30);
 const UNDELIVERED_TTL: Duration = Duration::from_secs(60);
-/// At most this many replies are cached, and this many paths of one removal are hidden.
+/// At most this many replies are cached.
 const CACHED_MAX: usize = 1024;

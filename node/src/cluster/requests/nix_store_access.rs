@@ -1,14 +1,13 @@
-//! Decides which members may learn of a path in a shared Nix store, and which paths must not come from one.
+//! Decides which members may learn of a path in a shared Nix store.
 //!
 //! Offering the paths in `/nix/store` must neither reveal a private path, nor bring back one that was removed or
 //! quarantined.
 
 use attic_p2p::ids::{CacheId, NodeId};
-use attic_p2p::record::RemovalReason;
 use attic_store::{PathInfo, StorePathHash};
 
 use crate::cluster::context::ClusterContext;
-use crate::directory::view::{DirectoryView, PathKey};
+use crate::directory::view::PathKey;
 
 /// Returns the narinfos of those paths that this machine's Nix store offers to a member. This call blocks.
 pub(crate) fn paths_offered_to(
@@ -26,34 +25,15 @@ pub(crate) fn paths_offered_to(
 }
 
 /// Returns the `members` with which this node may talk about a path in a Nix store: those that may read both the cache
-/// and the path, or none if the path is [barred](is_barred_from_stores). This call blocks.
+/// and the path, or none if the path is barred from Nix stores. This call blocks.
 pub(crate) fn store_audience(
     context: &ClusterContext,
     path: PathKey,
     members: Vec<NodeId>,
 ) -> Vec<NodeId> {
     let (cache, hash) = path;
-    if is_barred_from_stores(&context.view, cache, &hash) {
+    if context.view.is_barred_from_stores(cache, &hash) {
         return Vec::new();
     }
     context.audience(path, members)
-}
-
-/// Returns whether a path must be neither offered from a Nix store nor fetched from one. After a quarantine this stays
-/// true even if a clean version is pushed, since a store may still have the bad one. This call blocks.
-pub(crate) fn is_barred_from_stores(
-    view: &DirectoryView,
-    cache: CacheId,
-    hash: &StorePathHash,
-) -> bool {
-    let was_quarantined = view.directory().quarantined_at(cache, *hash).is_some();
-    was_quarantined || is_removed(view, cache, hash)
-}
-
-/// Returns whether a user has removed the path from the cache on purpose. This call blocks.
-pub(crate) fn is_removed(view: &DirectoryView, cache: CacheId, hash: &StorePathHash) -> bool {
-    match view.removal_reason(cache, hash) {
-        Some(RemovalReason::Removed | RemovalReason::Quarantine) => true,
-        Some(RemovalReason::Expired) | None => false,
-    }
 }

@@ -5,8 +5,6 @@ use attic_p2p::membership::certificate::Certificate;
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::{CopyPolicy, MemberAbilities};
 
-use crate::api::advice::{add_right, allow_writing};
-use crate::caches::Cache;
 use crate::directory::view::DirectoryView;
 use crate::sys::clock::unix_now;
 
@@ -69,16 +67,6 @@ impl DirectoryView {
     /// Returns whether a member is about to vanish, like the node of a CI job.
     pub(crate) fn is_temporary(&self, node: NodeId) -> bool {
         self.directory().is_temporary(node)
-    }
-
-    /// The command with which an administrator lets this node write `cache` too.
-    pub(crate) fn command_to_allow_writing(&self, cache: &Cache) -> String {
-        let name = cache.settings.founded_as.as_ref().unwrap_or(&cache.name);
-        let Some(own) = self.member(self.me) else {
-            return allow_writing(name.as_str());
-        };
-        let arguments = add_right(self.me, "--write", own.scopes.write(), name.as_str());
-        format!("`sudo attic-node {arguments}`")
     }
 
     /// Returns whether a node has signed two different continuations of its log, as a cloned machine does.

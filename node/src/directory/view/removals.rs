@@ -2,25 +2,92 @@
 //! several records, and a removal lists the ids of all of them.
 
 use std::collections::BTreeSet;
+use std::time::Instant;
 
 use attic_p2p::directory::{PathRetentionInfo, RenewalOfRemovedPush};
 use attic_p2p::ids::{CacheId, RecordId};
 use attic_p2p::log::LogError;
 use attic_p2p::membership::time::UnixTime;
-use attic_p2p::record::{Pin, RemovalReason, TombstoneRecord};
+use attic_p2p::record::{NarTag, Pin, RemovalReason, TombstoneRecord};
 use attic_store::StorePathHash;
 
+use crate::api::quarantine::{Quarantine, QuarantinedContents};
 use crate::directory::view::{DirectoryView, PathKey, ok_or_log};
 use crate::sys::log::chain;
 
 impl DirectoryView {
-    /// Returns why a path was removed from a cache, or `None` if it is still there or never was.
+    /// Returns why a path was removed from a cache, or `None` if it is still there or never was. A
+    /// [hidden](Self::hide) path counts as removed.
     pub(crate) fn removal_reason(
         &self,
         cache: CacheId,
         hash: &StorePathHash,
     ) -> Option<RemovalReason> {
-        self.directory().removal_reason(cache, *hash)
+        let hidden = self
+            .is_hidden(cache, hash)
+            .then_some(RemovalReason::Removed);
+        self.directory().removal_reason(cache, *hash).or(hidden)
+    }
+
+    /// Returns whether a user has removed the path from the cache on purpose.
+    pub(crate) fn is_removed(&self, cache: CacheId, hash: &StorePathHash) -> bool {
+        match self.removal_reason(cache, hash) {
+            Some(RemovalReason::Removed | RemovalReason::Quarantine) => true,
+            Some(RemovalReason::Expired) | None => false,
+        }
+    }
+
+    /// Returns whether a path must be neither offered from a Nix store nor fetched from one. After a quarantine this
+    /// stays true even if a clean version is pushed, since a store may still have the bad one.
+    pub(crate) fn is_barred_from_stores(&self, cache: CacheId, hash: &StorePathHash) -> bool {
+        let was_quarantined = self.directory().quarantined_at(cache, *hash).is_some();
+        was_quarantined || self.is_removed(cache, hash)
+    }
+
+    pub(crate) fn has_tombstone(&self, cache: CacheId, hash: &StorePathHash) -> bool {
+        // `push_time` moves the given time past any tombstone.
+        self.push_time(cache, hash, UnixTime(0)) > UnixTime(0)
+    }
+
+    /// Returns a path's quarantine, unless this NAR has lifted it.
+    pub(crate) fn quarantine(
+        &self,
+        cache: CacheId,
+        hash: StorePathHash,
+        nar: NarTag,
+    ) -> Option<Quarantine> {
+        let directory = self.directory();
+        let at = directory.quarantine_of_version(cache, hash, nar)?;
+        let versions = directory.quarantined_versions(cache, hash);
+        Some(Quarantine {
+            at: Some(at.0),
+            contents: QuarantinedContents::find(&versions, nar),
+        })
+    }
+
+    /// Returns the times of all quarantines in a cache, lifted ones included.
+    pub(crate) fn quarantine_times(&self, cache: CacheId) -> Vec<u64> {
+        let directory = self.directory();
+        directory.quarantines(cache).map(|(_, at)| at.0).collect()
+    }
+
+    /// Keeps paths that this node is removing from being fetched. They are listed until the directory has the removal,
+    /// so that one that has failed can be repeated.
+    pub(crate) fn hide(&self, cache: CacheId, hashes: &[StorePathHash]) {
+        let now = Instant::now();
+        let mut hidden = self.hidden.lock();
+        for hash in hashes {
+            hidden.insert((cache, *hash), (), 1, now);
+        }
+    }
+
+    pub(crate) fn stop_hiding(&self, key: PathKey) {
+        self.hidden.lock().remove(&key);
+    }
+
+    pub(crate) fn is_hidden(&self, cache: CacheId, hash: &StorePathHash) -> bool {
+        let hidden = self.hidden.lock();
+        hidden.find(&(cache, *hash), Instant::now()).is_some()
     }
 
     /// Returns the tombstone to write for a path whose removal has left none, as in logs of 0.2.0 or older.

@@ -35,7 +35,7 @@ use crate::api::diagnosis::MissReason;
 use crate::caches::Cache;
 use crate::caches::publish::PathArrival;
 use crate::cluster::context::ClusterContext;
-use crate::cluster::requests::nix_store_access::{is_barred_from_stores, store_audience};
+use crate::cluster::requests::nix_store_access::store_audience;
 use crate::cluster::requests::startup_sync::StartupSync;
 use crate::directory::view::PathKey;
 use crate::fetch::download::publish::{PathToPublish, PublicationKind};
@@ -488,7 +488,7 @@ impl RemoteNar for NixStoreNar {
         let hash = *self.info.path.hash();
         let local = &self.context.local;
         Box::pin(async move {
-            let is_barred = blocking(move || is_barred_from_stores(&view, id, &hash)).await;
+            let is_barred = blocking(move || view.is_barred_from_stores(id, &hash)).await;
             (!is_barred).then(|| PathToPublish {
                 cache: Arc::clone(&self.cache),
                 info: self.info.clone(),

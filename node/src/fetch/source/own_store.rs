@@ -13,8 +13,6 @@ use futures::future::BoxFuture;
 use tokio::time::sleep;
 
 use crate::caches::Cache;
-use crate::cluster::requests::nix_store_access::is_barred_from_stores;
-use crate::directory::view::DirectoryView;
 use crate::fetch::download::active::Download;
 use crate::fetch::download::block::{Block, ReceivedBlock};
 use crate::fetch::download::error::DownloadError;
@@ -33,8 +31,6 @@ use crate::sys::task::blocking;
 #[derive(Clone)]
 pub(crate) struct OwnStoreSource {
     pub(crate) local: Arc<LocalNode>,
-    /// The cluster's records, which tell whether a shared cache has removed a path. This is `None` outside a cluster.
-    pub(crate) view: Option<DirectoryView>,
 }
 
 impl PathSource for OwnStoreSource {
@@ -65,11 +61,7 @@ impl OwnStoreSource {
     fn find(&self, cache: &Cache, hash: &StorePathHash) -> Option<RemotePath> {
         let local = &self.local;
         let info = local.nix_store.offered(&local.caches, cache, hash)?;
-        let was_removed = match cache.settings.shared_as {
-            Some(id) => is_barred_from_stores(self.view.as_ref()?, id, hash),
-            None => local.removals.list(&cache.name).ok()?.contains(hash),
-        };
-        if was_removed {
+        if local.contents(cache).is_barred_from_stores(hash) {
             return None;
         }
         let nar = OwnStoreNar {

@@ -12,7 +12,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use attic_p2p::fetch::SourceTier;
-use attic_p2p::ids::CacheId;
 use attic_p2p::link::{PROBE_INTERVAL, Reachability};
 use attic_store::{NarHash, PathInfo, PublicKey, StorePathHash};
 use parking_lot::Mutex;
@@ -23,7 +22,6 @@ use crate::api::diagnosis::MissReason;
 use crate::caches::Cache;
 use crate::cluster::member::Member;
 use crate::cluster::provenance::is_upstream;
-use crate::cluster::requests::nix_store_access::is_barred_from_stores;
 use crate::fetch::source::miss::Miss;
 use crate::fetch::source::public_caches::PublicCacheFinder;
 use crate::fetch::source::queue_positions::QueuePositions;
@@ -237,8 +235,8 @@ impl RaceSourceFinder {
         let Some(id) = cache.settings.shared_as else {
             return true;
         };
-        let member = Arc::clone(&self.member);
-        blocking(move || is_withdrawn(&member, id, &hash)).await
+        let view = self.member.context.view.clone();
+        blocking(move || view.is_barred_from_stores(id, &hash)).await
     }
 
     /// Returns whether the path is removed, quarantined or private, which its public cache cannot know. A cache that is
@@ -250,16 +248,12 @@ impl RaceSourceFinder {
         let member = Arc::clone(&self.member);
         let info = info.clone();
         blocking(move || {
-            let privacy = &member.context.local.privacy;
-            is_withdrawn(&member, id, info.path.hash()) || privacy.now().of_path(&info).excludes(id)
+            let context = &member.context;
+            context.view.is_barred_from_stores(id, info.path.hash())
+                || context.local.privacy.now().of_path(&info).excludes(id)
         })
         .await
     }
-}
-
-/// Returns whether the path is removed from the cache, or quarantined. This blocks the thread.
-fn is_withdrawn(member: &Member, cache: CacheId, hash: &StorePathHash) -> bool {
-    member.finder.is_hidden(cache, hash) || is_barred_from_stores(&member.context.view, cache, hash)
 }
 
 fn is_in_cluster(path: &RemotePath) -> bool {

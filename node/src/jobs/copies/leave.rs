@@ -205,7 +205,7 @@ fn list_transfers(member: &Member) -> Result<(TransfersByCache, u64), StoreError
     let mut lost_records = 0;
     for cache in context.local.caches.shared() {
         let members = context.cache_members(cache.id);
-        for_each_row(&context.local, &cache, |row| {
+        for_each_row(&context.local.store, &cache, |row| {
             let mut version = PathVersion::of(&row.info);
             if context.local.store.is_damaged(&row.info.nar_hash)
                 || announcer.is_unannounceable(cache.id, &version.hash)

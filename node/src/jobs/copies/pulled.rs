@@ -90,7 +90,7 @@ pub(crate) fn evict_pulled(member: &Member) -> Result<u64, LogChangeError> {
     for cache in &caches {
         let members = context.cache_members(cache.id);
         let mut spare = Vec::new();
-        for_each_row(&context.local, cache, |row| {
+        for_each_row(&context.local.store, cache, |row| {
             let version = PathVersion::of(&row.info);
             let PathVersion { hash, nar } = version;
             let is_spare = context.view.with_directory(|directory| {

@@ -152,19 +152,12 @@ fn full_names(
     cache: &Cache,
     paths: &[StorePathHash],
 ) -> Result<Vec<StorePath>, StoreError> {
-    let member = jobs.cluster.get();
-    let name = |hash: &StorePathHash| {
-        if let Some(row) = jobs.local.store.path(&cache.name, hash)? {
-            return Ok(Some(row.info.path));
-        }
-        let (Some(id), Some(member)) = (cache.settings.shared_as, &member) else {
-            return Ok(None);
-        };
-        let record = member.context.view.path(id, hash);
-        Ok(record.map(|record| record.info.path))
-    };
-    let listed = paths.iter().take(EXPIRED_LISTED_MAX).map(name);
-    listed.filter_map(Result::transpose).collect()
+    let contents = jobs.local.contents(cache);
+    let mut names = Vec::new();
+    for hash in paths.iter().take(EXPIRED_LISTED_MAX) {
+        names.extend(contents.info(hash)?.map(|info| info.path));
+    }
+    Ok(names)
 }
 
 /// Returns whether any shared cache has a retention period, so that peers must confirm the clock.

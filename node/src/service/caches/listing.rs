@@ -10,14 +10,15 @@ use attic_store::record::PathRow;
 use attic_store::{PathInfo, StoreError, StorePathHash};
 
 use crate::api::{PageProjection, PathCopies, PathPage, PathView, RemotePathMode};
+use crate::caches::contents::{CacheContents, CachedPath};
 use crate::caches::{Cache, SharedCache};
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 
-/// Lists one cache for one request. It merges this node's store with the directory.
+/// Lists one cache for one request.
 pub(crate) struct PathLister<'a> {
     services: &'a Services,
-    cache: &'a Cache,
+    contents: CacheContents<'a>,
     shared: Option<(SharedCache, Arc<Cluster>)>,
     /// Caches the name of each holder and whether it is offline, which are slow to get.
     holders: RefCell<BTreeMap<NodeId, (String, bool)>>,
@@ -27,7 +28,7 @@ impl<'a> PathLister<'a> {
     pub(crate) fn new(services: &'a Services, cache: &'a Cache) -> PathLister<'a> {
         PathLister {
             services,
-            cache,
+            contents: services.local.contents(cache),
             shared: services.as_shared(cache),
             holders: RefCell::default(),
         }
@@ -42,57 +43,46 @@ impl<'a> PathLister<'a> {
         remote_mode: Option<RemotePathMode>,
         only: Option<PageProjection>,
     ) -> Result<PathPage, StoreError> {
-        let mut rows = BTreeMap::new();
-        if remote_mode.is_some()
-            && let Some((shared, cluster)) = &self.shared
-        {
-            let announced_hashes = cluster
-                .context
-                .view
-                .directory()
-                .paths(shared.id, after, limit);
-            rows.extend(announced_hashes.into_iter().map(|hash| (hash, None)));
-        }
-        let store = &self.services.local.store;
-        for row in store.paths(&self.cache.name, after, limit)? {
-            rows.insert(*row.info.path.hash(), Some(row));
-        }
-        let next = rows.keys().nth(limit - 1).copied();
+        let page = match remote_mode {
+            Some(_) => self.contents.page(after, limit)?,
+            None => self.contents.stored_part().page(after, limit)?,
+        };
         let lists_all = remote_mode == Some(RemotePathMode::List);
         let mut paths = Vec::new();
         let mut names = Vec::new();
         let mut not_here = 0;
-        for (hash, row) in rows.into_iter().take(limit) {
+        for (hash, row) in page.paths {
             let here = row.is_some();
             not_here += u64::from(!here);
-            if only == Some(PageProjection::Names) {
-                names.extend(match row {
-                    Some(row) => Some(row.info.path),
-                    None if lists_all => self.record(&hash).map(|record| record.info.path),
-                    None => None,
-                });
+            if !here && !lists_all {
                 continue;
             }
-            let view = match row {
-                Some(row) => Some(self.stored_view(row)?),
-                None if lists_all => self.announced_view(&hash),
-                None => None,
+            let Some(path) = self.contents.load_unverified(&hash, row) else {
+                continue;
             };
-            paths.extend(view.map(|view| PathView {
+            if only == Some(PageProjection::Names) {
+                names.push(path.into_info().path);
+                continue;
+            }
+            let view = match path {
+                CachedPath::Stored(row) => self.stored_view(row)?,
+                CachedPath::Announced(record) => self.announced_view(record),
+            };
+            paths.push(PathView {
                 copies: lists_all.then(|| self.copies(&view.info, here)),
                 ..view
-            }));
+            });
         }
         Ok(PathPage {
             paths,
             names,
-            next,
+            next: page.next,
             elsewhere: remote_mode.and(Some(not_here)),
         })
     }
 
     fn stored_view(&self, row: PathRow) -> Result<PathView, StoreError> {
-        let pushers = self.services.pushers_of_row(self.cache, &row);
+        let pushers = self.contents.pushers_of_row(&row);
         let nar = self.services.local.store.nar(&row.info.nar_hash)?;
         Ok(PathView {
             pushed_by: self.services.first_pusher(&pushers),
@@ -103,18 +93,9 @@ impl<'a> PathLister<'a> {
         })
     }
 
-    /// Reads a path's record without checking its signature, which is safe because a listing serves nothing.
-    fn record(&self, hash: &StorePathHash) -> Option<PathRecord> {
-        let (shared, cluster) = self.shared.as_ref()?;
-        cluster.context.view.unverified_path(shared.id, hash)
-    }
-
-    fn announced_view(&self, hash: &StorePathHash) -> Option<PathView> {
-        let (shared, cluster) = self.shared.as_ref()?;
-        let record = self.record(hash)?;
-        let key = (shared.id, *hash);
-        let pushers = cluster.context.view.pushers(key, &record.info.nar_hash);
-        Some(PathView {
+    fn announced_view(&self, record: PathRecord) -> PathView {
+        let pushers = self.contents.recorded_pushers(&record.info);
+        PathView {
             pushed_by: self.services.first_pusher(&pushers),
             file_size: Some(record.file_size),
             published_at: match record.pushed_at().0 {
@@ -124,7 +105,7 @@ impl<'a> PathLister<'a> {
             },
             info: record.info,
             copies: None,
-        })
+        }
     }
 
     /// Tells which members store a path, and whether it is durable.

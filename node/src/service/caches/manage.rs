@@ -355,7 +355,7 @@ pub(crate) fn require_write_access(
     }
     let message = format!(
         "this node may not write {name} in its cluster: an administrator allows that with {}",
-        cluster.context.view.command_to_allow_writing(cache)
+        services.local.publisher.command_to_allow_writing(cache)
     );
     Err(Failure::new(ErrorKind::Forbidden, message))
 }

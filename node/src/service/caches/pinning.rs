@@ -8,7 +8,7 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 
 use attic_store::record::Pin;
-use attic_store::{StoreError, StorePath, StorePathHash};
+use attic_store::{StoreError, StorePath};
 
 use crate::api::caveats::Caveat;
 use crate::api::failure::Failure;
@@ -18,10 +18,9 @@ use crate::auto_push::queue::is_about_to_be_pushed;
 use crate::caches::Cache;
 use crate::cluster::paths::flush::deliver_log_to_all;
 use crate::cluster::paths::retention::pins::{PinError, members_needing_pin};
-use crate::cluster::requests::nix_store_access::is_removed;
 use crate::service::Services;
 use crate::service::caches::manage::{change_caveats, require_write_access};
-use crate::service::caches::remove::find_remote_path;
+use crate::service::caches::remove::await_record;
 use crate::sys::clock::unix_now;
 
 /// Pins a path, and waits until the members that store it have received the pin. Omitted settings stay as they were.
@@ -95,10 +94,10 @@ async fn set_revision(
     let set = services.blocking(move |services| {
         // The queue is checked before the store, since a path leaves the queue after it has entered the cache.
         let is_queued = is_about_to_be_pushed(&services.local.data.queue(), &pin.path);
-        let row = services.local.store.path(&cache.name, pin.path.hash())?;
-        let path = row
-            .map(|row| row.info.path)
-            .or_else(|| find_remote_path(services, &cache, pin.path.hash()));
+        let contents = services.local.contents(&cache);
+        let hash = pin.path.hash();
+        let found = await_record(services, &cache, hash, || contents.path(hash))?;
+        let path = found.map(|found| found.into_info().path);
         if path.is_none() && is_queued {
             let hint = "try again when `attic-node queue list` no longer has it";
             let message = format!("{} still waits to be pushed: {hint}", pin.path);
@@ -170,7 +169,7 @@ pub(crate) async fn pin_caveats(services: &Services, cache: &Cache) -> Vec<Cavea
     .await
 }
 
-/// Returns the path of a pin's newest revision, if that is published and was not removed. Blocks on the disk.
+/// Returns the path of a pin's newest revision, if that is published and in the cache. Blocks on the disk.
 ///
 /// An older revision is never returned instead, since that would roll back the machines that deploy from the pin.
 pub(crate) fn published_path(
@@ -178,10 +177,10 @@ pub(crate) fn published_path(
     cache: &Cache,
     name: &str,
 ) -> Result<Option<StorePath>, StoreError> {
+    let contents = services.local.contents(cache);
     match revisions(services, cache, name)?.into_iter().next() {
-        Some(pin) if pin.published && !was_removed(services, cache, pin.path.hash())? => {
-            Ok(Some(pin.path))
-        }
+        // A pin does not protect against `rm --force` or `quarantine --force`.
+        Some(pin) if pin.published && contents.has(pin.path.hash())? => Ok(Some(pin.path)),
         _ => Ok(None),
     }
 }
@@ -192,19 +191,6 @@ fn revisions(services: &Services, cache: &Cache, name: &str) -> Result<Vec<Pin>,
     // The hash makes all members choose the same of two concurrent revisions.
     pins.sort_by_key(|pin| Reverse((pin.created_at, *pin.path.hash())));
     Ok(pins)
-}
-
-/// Whether a pinned path was removed. A pin does not protect against `rm --force` or `quarantine --force`.
-fn was_removed(
-    services: &Services,
-    cache: &Cache,
-    hash: &StorePathHash,
-) -> Result<bool, StoreError> {
-    let store = &services.local.store;
-    match services.as_shared(cache) {
-        Some((shared, cluster)) => Ok(is_removed(&cluster.context.view, shared.id, hash)),
-        None => Ok(store.listed_path(&cache.name, hash)?.is_none()),
-    }
 }
 
 pub(crate) fn pin_view(pin: Pin) -> PinView {

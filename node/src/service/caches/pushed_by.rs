@@ -37,21 +37,12 @@ impl Services {
             return Ok(());
         };
         let store_dir = &cache.settings.store_dir;
+        let contents = self.local.contents(cache);
         let mut new = Vec::new();
         for info in infos {
             let hash = info.path.hash();
-            let known = self.info(cache, hash)?.or_else(|| {
-                // A peer may have reported the path before its announcement reaches this node.
-                let (shared, cluster) = self.as_shared(cache)?;
-                Some(
-                    cluster
-                        .member
-                        .finder
-                        .found_by_query(shared.id, hash)?
-                        .info
-                        .clone(),
-                )
-            });
+            let reported = || Some(self.reported_path(cache, hash)?.info.clone());
+            let known = contents.info(hash)?.or_else(reported);
             // Compare fingerprints, not only NAR hashes, since a bad push may change just the references.
             if known.is_none_or(|known| known.fingerprint(store_dir) != info.fingerprint(store_dir))
             {

@@ -7,7 +7,6 @@ use std::sync::Arc;
 use attic_p2p::directory::PushResponsibility;
 use attic_p2p::ids::NodeId;
 use attic_store::pusher::{FirstPushers, PathPushRecord};
-use attic_store::record::PathRow;
 use attic_store::{PathInfo, StoreError};
 
 use crate::api::failure::Failure;
@@ -18,52 +17,20 @@ use crate::service::Services;
 use crate::service::cluster::Cluster;
 
 impl Services {
-    /// Returns the first members that pushed the path with this NAR. The records decide, so that all members agree.
+    /// Returns the first members that pushed the path with this NAR. If the cache names none yet, a peer's reply may.
     pub(crate) fn pushers_of(
         &self,
         cache: &Cache,
         info: &PathInfo,
     ) -> Result<FirstPushers, StoreError> {
-        let hash = *info.path.hash();
-        let row = self.local.store.path(&cache.name, &hash)?;
-        Ok(match row.filter(|row| row.info.nar_hash == info.nar_hash) {
-            Some(row) => self.pushers_of_row(cache, &row),
-            None => self.recorded_pushers(cache, info),
-        })
-    }
-
-    pub(crate) fn pushers_of_row(&self, cache: &Cache, row: &PathRow) -> FirstPushers {
-        // Most paths have only their pusher's record. The row then says the same, and is faster to read.
-        let is_complete = self.as_shared(cache).is_none_or(|(shared, cluster)| {
-            let dots = cluster.context.view.dots(shared.id, row.info.path.hash());
-            let first = row.pushers.first().map(|pusher| pusher.node);
-            matches!(dots[..], [dot] if first == Some(*dot.node.as_bytes()))
-        });
-        if !is_complete {
-            let recorded = self.recorded_pushers(cache, &row.info);
-            if !recorded.is_empty() {
-                return recorded;
-            }
+        let pushers = self.local.contents(cache).pushers(info)?;
+        if pushers.is_empty()
+            && let Some(reported) = self.reported_path(cache, info.path.hash())
+            && reported.info.nar_hash == info.nar_hash
+        {
+            return Ok(reported.pushers.clone());
         }
-        row.pushers.clone()
-    }
-
-    fn recorded_pushers(&self, cache: &Cache, info: &PathInfo) -> FirstPushers {
-        let Some((shared, cluster)) = self.as_shared(cache) else {
-            return FirstPushers::default();
-        };
-        let hash = info.path.hash();
-        let recorded = cluster
-            .context
-            .view
-            .pushers((shared.id, *hash), &info.nar_hash);
-        // If the logs name no pusher yet, a peer's recent reply to a lookup may.
-        match cluster.member.finder.found_by_query(shared.id, hash) {
-            Some(found) if recorded.is_empty() && found.info.nar_hash == info.nar_hash => {
-                found.pushers.clone()
-            }
-            Some(_) | None => recorded,
-        }
+        Ok(pushers)
     }
 
     pub(crate) fn first_pusher(&self, pushers: &FirstPushers) -> Option<PusherView> {
@@ -138,9 +105,7 @@ pub(crate) fn pushes_of(
         ..MemberPushes::default()
     };
     for hash in view.hashes(shared.id) {
-        let (involvement, at) = view
-            .involvement((shared.id, hash), member)
-            .map_err(Failure::internal)?;
+        let (involvement, at) = view.involvement((shared.id, hash), member)?;
         // A path that was fetched from a member's Nix store was never pushed. Its time is 0, and it is not skipped.
         if at != 0 && at < since {
             continue;

@@ -8,16 +8,16 @@ use std::time::{Duration, Instant};
 use attic_p2p::quarantine::tags_to_list;
 use attic_p2p::record::NarTag;
 use attic_store::record::PathRow;
-use attic_store::references::ReferenceGraph;
 use attic_store::{PathInfo, StoreError, StorePath, StorePathHash};
 
 use crate::api::failure::Failure;
 use crate::api::{PinnedPath, RemoveReply, RemoveRequest};
 use crate::auth::Caller;
 use crate::caches::Cache;
+use crate::caches::contents::{CacheContents, CachedPath, closure};
 use crate::local_node::LocalNode;
 use crate::service::Services;
-use crate::service::caches::browse::scan;
+use crate::service::caches::browse::SCAN_TIME_MAX;
 use crate::sys::clock::unix_now;
 use crate::sys::log::chain;
 
@@ -28,30 +28,36 @@ pub(crate) fn remove_paths(
     cache: &Cache,
     request: &RemoveRequest,
 ) -> Result<RemoveReply, Failure> {
+    let contents = services.local.contents(cache);
+    let sharing = services.as_shared(cache);
     let pinned = if request.force {
         BTreeMap::new()
     } else {
-        pinned_paths(services, caller, cache)?
+        pinned_paths(services, caller, cache, &contents)?
     };
     let mut reply = RemoveReply::default();
     let mut to_remove = Vec::new();
     let mut rows = Vec::new();
     let mut requested: BTreeSet<_> = request.paths.iter().copied().collect();
     if request.closure {
-        requested.extend(removable_closure(services, cache, &requested)?);
+        requested.extend(removable_closure(&contents, &requested)?);
     }
     for hash in &requested {
-        let row = services.local.store.listed_path(&cache.name, hash)?;
-        let path = row.as_ref().map(|row| row.info.path.clone());
-        let path = path.or_else(|| find_remote_path(services, cache, hash));
-        match (path, pinned.get(hash).cloned()) {
-            (None, _) => reply.absent.push(*hash),
-            (Some(path), Some(pin)) => reply.pinned.push(PinnedPath { path, pin }),
-            (Some(path), None) => {
-                reply.removed.push(path);
-                to_remove.push(*hash);
-                rows.extend(row);
+        let found = await_record(services, cache, hash, || contents.listed_path(hash))?;
+        let (path, row) = match found {
+            Some(CachedPath::Stored(row)) => (row.info.path.clone(), Some(row)),
+            Some(CachedPath::Announced(record)) => (record.info.path, None),
+            None => {
+                reply.absent.push(*hash);
+                continue;
             }
+        };
+        if let Some(pin) = pinned.get(hash).cloned() {
+            reply.pinned.push(PinnedPath { path, pin });
+        } else {
+            reply.removed.push(path);
+            to_remove.push(*hash);
+            rows.extend(row);
         }
     }
     if request.quarantine {
@@ -59,11 +65,11 @@ pub(crate) fn remove_paths(
         to_remove.extend(&reply.absent);
         reply.absent_quarantined = true;
     }
-    reply.shared = services.as_shared(cache).is_some();
+    reply.shared = sharing.is_some();
     if services.may_read(caller, cache) {
         // Only readers learn of referrers. Errors are ignored, because removing must work on a damaged store too.
         reply.needed_by =
-            referrers(services, cache, &to_remove.iter().copied().collect()).unwrap_or_default();
+            referrers(&contents, &to_remove.iter().copied().collect()).unwrap_or_default();
     }
     if !request.dry_run {
         // The locks keep a concurrent re-signing from writing a removed row back.
@@ -74,7 +80,7 @@ pub(crate) fn remove_paths(
         for hash in &to_remove {
             services.local.narinfos.invalidate(&(cache.serial, *hash));
         }
-        if let Some((shared, cluster)) = services.as_shared(cache) {
+        if let Some((shared, cluster)) = sharing {
             // The paths are hidden until the removal is applied. This node's promises to keep copies of them end too.
             cluster.member.finder.hide(shared.id, &to_remove);
             let member = &cluster.member;
@@ -122,50 +128,28 @@ fn remember(
     })
 }
 
-/// Returns the closure of `roots`, without the paths that other paths of the cache need, on any node.
+/// Returns the closure of `roots`, without what other paths of the cache need, on any node.
 fn removable_closure(
-    services: &Services,
-    cache: &Cache,
+    contents: &CacheContents<'_>,
     roots: &BTreeSet<StorePathHash>,
-) -> Result<BTreeSet<StorePathHash>, Failure> {
-    let mut graph = ReferenceGraph::default();
-    let mut seen = roots.clone();
-    let mut todo: Vec<_> = roots.iter().copied().collect();
-    while let Some(hash) = todo.pop() {
-        if let Some(info) = find_listed(services, cache, &hash)? {
-            let references = info.references.iter().map(|path| *path.hash());
-            todo.extend(references.filter(|hash| seen.insert(*hash)));
-            graph.insert(&info);
-        }
-    }
-    let closure = graph.closure(roots);
-    Ok(graph.removable(roots, &needed_by_others(services, cache, &closure)?))
-}
-
-/// Those of `paths` to which another path of the cache refers.
-fn needed_by_others(
-    services: &Services,
-    cache: &Cache,
-    paths: &BTreeSet<StorePathHash>,
-) -> Result<BTreeSet<StorePathHash>, Failure> {
-    let mut unreferenced = paths.clone();
-    let store = &services.local.store;
-    store.retain_unreferenced(&cache.name, &mut unreferenced, paths)?;
-    if let Some((shared, cluster)) = services.as_shared(cache) {
-        let view = &cluster.context.view;
-        let searched = view.retain_unreferenced(shared.id, &mut unreferenced, paths);
-        searched.map_err(Failure::internal)?;
-    }
-    Ok(paths - &unreferenced)
+) -> Result<Vec<StorePathHash>, Failure> {
+    let mut removable = BTreeMap::new();
+    closure(roots.iter().copied(), |hash| {
+        let info = contents.listed_path(hash)?.map(CachedPath::into_info);
+        removable.extend(info.clone().map(|info| (*hash, info)));
+        Ok::<_, Failure>(info)
+    })?;
+    let needed = contents.needed_by_others(&removable.keys().copied().collect())?;
+    closure(needed, |hash| Ok::<_, Failure>(removable.remove(hash)))?;
+    Ok(removable.into_keys().collect())
 }
 
 /// A few other paths that refer to one of `paths`. If there are any, this scans the cache.
 fn referrers(
-    services: &Services,
-    cache: &Cache,
+    contents: &CacheContents<'_>,
     paths: &BTreeSet<StorePathHash>,
 ) -> Result<Vec<StorePath>, Failure> {
-    let needed = needed_by_others(services, cache, paths)?;
+    let needed = contents.needed_by_others(paths)?;
     if needed.is_empty() {
         return Ok(Vec::new());
     }
@@ -173,38 +157,26 @@ fn referrers(
         let mut references = info.references.iter();
         !paths.contains(info.path.hash()) && references.any(|path| needed.contains(path.hash()))
     };
-    let found = scan(services, cache, refers, REFERRERS_MAX)?;
+    let found = contents.search(None, REFERRERS_MAX, SCAN_TIME_MAX, refers)?;
     Ok(found.into_iter().map(|info| info.path).collect())
 }
 
-/// Looks a path up in the store, even if it is damaged, and then in the directory.
-fn find_listed(
+/// Looks a path up with `find`. If a peer has just reported it, waits briefly for its record, without which it can be
+/// neither removed nor pinned.
+pub(super) fn await_record(
     services: &Services,
     cache: &Cache,
     hash: &StorePathHash,
-) -> Result<Option<PathInfo>, StoreError> {
-    let row = services.local.store.listed_path(&cache.name, hash)?;
-    Ok(row
-        .map(|row| row.info)
-        .or_else(|| services.announced_path(cache, hash)))
-}
-
-/// Looks up a path that only other members store. If a peer has just reported it, waits briefly for its record.
-pub(crate) fn find_remote_path(
-    services: &Services,
-    cache: &Cache,
-    hash: &StorePathHash,
-) -> Option<StorePath> {
-    let (shared, cluster) = services.as_shared(cache)?;
+    find: impl Fn() -> Result<Option<CachedPath>, StoreError>,
+) -> Result<Option<CachedPath>, StoreError> {
     let started = Instant::now();
     loop {
-        if let Some(record) = cluster.context.view.path(shared.id, hash) {
-            return Some(record.info.path);
-        }
-        // Only paths in the directory can be removed. A path that a peer reported will be there soon.
-        cluster.member.finder.found_by_query(shared.id, hash)?;
-        if started.elapsed() > GOSSIP_WAIT_MAX {
-            return None;
+        let found = find()?;
+        if found.is_some()
+            || services.reported_path(cache, hash).is_none()
+            || started.elapsed() > GOSSIP_WAIT_MAX
+        {
+            return Ok(found);
         }
         std::thread::sleep(GOSSIP_PAUSE);
     }
@@ -216,6 +188,7 @@ fn pinned_paths(
     services: &Services,
     caller: &Caller,
     cache: &Cache,
+    contents: &CacheContents<'_>,
 ) -> Result<BTreeMap<StorePathHash, String>, StoreError> {
     let mut pinned = BTreeMap::new();
     let may_read = services.may_read(caller, cache);
@@ -227,16 +200,13 @@ fn pinned_paths(
         if !may_see {
             pin.name.clear();
         }
-        let mut todo = vec![*pin.path.hash()];
-        while let Some(hash) = todo.pop() {
-            if pinned.contains_key(&hash) {
-                continue;
+        closure([*pin.path.hash()], |hash| {
+            if pinned.contains_key(hash) {
+                return Ok(None);
             }
-            pinned.insert(hash, pin.name.clone());
-            let info = find_listed(services, cache, &hash)?;
-            let references = info.iter().flat_map(|info| &info.references);
-            todo.extend(references.map(|path| *path.hash()));
-        }
+            pinned.insert(*hash, pin.name.clone());
+            Ok::<_, StoreError>(contents.listed_path(hash)?.map(CachedPath::into_info))
+        })?;
     }
     Ok(pinned)
 }

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use attic_p2p::ids::{CacheId, NodeId};
-use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::NarTag;
 use attic_store::chunker::ChunkerParams;
 use attic_store::{Store, StoreError, StorePathHash};
@@ -17,9 +16,9 @@ use crate::api::quarantine::QuarantinedContents;
 use crate::api::{PlanPath, PlanRequest, PushPlanReply, SessionGrant};
 use crate::auth::Caller;
 use crate::caches::Cache;
+use crate::caches::contents::CacheContents;
 use crate::caches::removals::QuarantineTimes;
 use crate::cluster::requests::countersign::reach_signer;
-use crate::cluster::requests::nix_store_access::is_removed;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::service::push::blocker::PushBlocker;
@@ -116,7 +115,7 @@ fn compare_with_cache(push: &Push, plan: &PlanRequest) -> Result<PushPlanReply, 
         in_cluster = hashes(&paths.absent);
         in_cluster.retain(|hash| is_stored_elsewhere(services, cache, hash));
     }
-    let removed = removed_paths(services, cache, &paths.absent)?;
+    let removed = removed_paths(&local.contents(cache), &paths.absent)?;
     let quarantined = quarantines.keys().copied().collect();
     let mut quarantined_contents = BTreeMap::new();
     let mut quarantined_by_pusher = BTreeSet::new();
@@ -268,33 +267,14 @@ fn hashes(paths: &[&PlanPath]) -> Vec<StorePathHash> {
     paths.iter().map(|path| path.hash).collect()
 }
 
-/// Returns the `absent` paths that were once removed, and have not been announced again with the NAR in the plan. A
-/// path that has come back with another NAR is still listed, because the client may have the very one that was bad.
 fn removed_paths(
-    services: &Services,
-    cache: &Cache,
+    contents: &CacheContents<'_>,
     absent: &[&PlanPath],
 ) -> Result<Vec<StorePathHash>, Failure> {
-    if absent.is_empty() {
-        return Ok(Vec::new());
-    }
-    let removed_here = services.local.removals.list(&cache.name);
-    let removed_here = removed_here.map_err(Failure::internal)?;
-    let shared = services.as_shared(cache);
     let mut removed = Vec::new();
-    for PlanPath { hash, nar_hash, .. } in absent {
-        let is_removed_in_cluster = shared.as_ref().is_some_and(|(shared, cluster)| {
-            // `push_time` moves the given time past any tombstone, so a result above 0 shows one.
-            let has_tombstone =
-                cluster.context.view.push_time(shared.id, hash, UnixTime(0)) > UnixTime(0);
-            has_tombstone || is_removed(&cluster.context.view, shared.id, hash)
-        });
-        if (is_removed_in_cluster || removed_here.contains(hash))
-            && services
-                .announced_path(cache, hash)
-                .is_none_or(|info| info.nar_hash != *nar_hash)
-        {
-            removed.push(*hash);
+    for path in absent {
+        if contents.would_undo_removal(&path.hash, &path.nar_hash)? {
+            removed.push(path.hash);
         }
     }
     Ok(removed)

@@ -104,7 +104,7 @@ impl<'a> QuarantineCheck<'a> {
     }
 
     fn has_version(&self, hash: &StorePathHash, nar: &NarHash) -> Result<bool, StoreError> {
-        let info = self.services.info(self.cache, hash)?;
+        let info = self.services.local.contents(self.cache).info(hash)?;
         Ok(info.is_some_and(|info| info.nar_hash == *nar))
     }
 }

@@ -320,12 +320,8 @@ impl RemoteSigningJob {
     }
 
     fn no_key_error(&self) -> PublishError {
-        let command = self
-            .cluster
-            .context
-            .view
-            .command_to_allow_writing(&self.cache);
-        let no_key = PublishError::no_key(&self.cache.name, &command);
+        let publisher = &self.cluster.context.local.publisher;
+        let no_key = publisher.no_key_error(&self.cache);
         PublishError::NotSigned(format!("{no_key}{}", self.hint()))
     }
 

@@ -119,8 +119,9 @@ pub(crate) async fn diagnose(
     }
     if diagnosis.served.is_none() {
         let reason = services
-            .blocking(move |services| removal_reason(services, &cache, hash))
-            .await;
+            .blocking(move |services| services.local.contents(&cache).removal(&hash))
+            .await
+            .unwrap_or(None);
         diagnosis.removed = reason.is_some();
         diagnosis.expired = reason.map(|reason| reason == RemovalReason::Expired);
         diagnosis.quarantined = reason == Some(RemovalReason::Quarantine);
@@ -138,20 +139,6 @@ pub(crate) async fn diagnose(
             .await;
     }
     Ok(diagnosis)
-}
-
-/// Finds out whether a path was removed on request, has expired, or is quarantined. A local cache remembers only
-/// removals on request. Blocks on the disk.
-fn removal_reason(
-    services: &Services,
-    cache: &Cache,
-    hash: StorePathHash,
-) -> Option<RemovalReason> {
-    if let Some((shared, cluster)) = services.as_shared(cache) {
-        return cluster.context.view.removal_reason(shared.id, &hash);
-    }
-    let removed = services.local.removals.list(&cache.name).ok()?;
-    removed.contains(&hash).then_some(RemovalReason::Removed)
 }
 
 /// Counts the paths in the closure of a diagnosed path that are only on this machine or on no server, if any. It asks

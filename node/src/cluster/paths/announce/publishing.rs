@@ -1,28 +1,22 @@
-//! Implements [`ClusterPublishing`], through which a local cache queries the cluster and announces its pushed paths.
+//! Implements [`ClusterPublishing`], through which a local cache announces its pushed paths.
 
 use std::io;
 
 use attic_p2p::ids::CacheId;
-use attic_p2p::record::NarTag;
-use attic_store::pusher::FirstPushers;
-use attic_store::{NarHash, PathInfo, StorePathHash};
+use attic_store::StorePathHash;
 
-use crate::api::quarantine::{Quarantine, QuarantinedContents};
-use crate::caches::Cache;
-use crate::caches::announce::{AnnounceCause, ClusterPublishing, LoggedPrivateCache};
-use crate::caches::audience::PrivateCacheId;
+use crate::caches::announce::{AnnounceCause, ClusterPublishing};
 use crate::cluster::context::ClusterContext;
-use crate::cluster::membership::members::now;
 use crate::cluster::paths::announce::PathAnnouncer;
+use crate::directory::view::DirectoryView;
 
 impl ClusterPublishing for PathAnnouncer {
-    /// Whether the other members accept this node's records for the cache.
-    fn is_accepted(&self, id: CacheId) -> bool {
-        self.context.log.may_write(id)
+    fn view(&self) -> &DirectoryView {
+        &self.context.view
     }
 
-    fn command_to_allow_writing(&self, cache: &Cache) -> String {
-        self.context.view.command_to_allow_writing(cache)
+    fn is_accepted(&self, id: CacheId) -> bool {
+        self.context.log.may_write(id)
     }
 
     fn has_lost_right(&self, id: CacheId) -> bool {
@@ -49,54 +43,6 @@ impl ClusterPublishing for PathAnnouncer {
         members.own_revocation().map(|_| REVOKED_MESSAGE)
     }
 
-    fn is_stored_elsewhere(&self, id: CacheId, hash: &StorePathHash) -> bool {
-        let record = self.context.view.path(id, hash);
-        record.is_some_and(|record| !self.context.view.holders(&record.info.nar_hash).is_empty())
-    }
-
-    fn is_announced(&self, id: CacheId, hash: &StorePathHash) -> bool {
-        self.context.view.is_announced(id, hash)
-    }
-
-    fn has_version(&self, id: CacheId, info: &PathInfo) -> bool {
-        self.context
-            .view
-            .version(id, info.path.hash(), NarTag::of(&info.nar_hash))
-            .is_some_and(|record| record.info.nar_hash == info.nar_hash)
-    }
-
-    fn has_or_had(&self, id: CacheId, hash: &StorePathHash) -> bool {
-        self.context.view.directory().has_ever_had(id, *hash)
-    }
-
-    fn quarantine(&self, id: CacheId, hash: &StorePathHash, nar: &NarHash) -> Option<Quarantine> {
-        let directory = self.context.view.directory();
-        let nar = NarTag::of(nar);
-        let at = directory.quarantine_of_version(id, *hash, nar)?;
-        let versions = directory.quarantined_versions(id, *hash);
-        Some(Quarantine {
-            at: Some(at.0),
-            contents: QuarantinedContents::find(&versions, nar),
-        })
-    }
-
-    fn quarantine_times(&self, id: CacheId) -> Vec<u64> {
-        let directory = self.context.view.directory();
-        directory.quarantines(id).map(|(_, at)| at.0).collect()
-    }
-
-    fn private_caches(&self) -> Vec<LoggedPrivateCache> {
-        let directory = self.context.view.directory();
-        directory
-            .private_caches()
-            .map(|(id, config)| LoggedPrivateCache {
-                cache: PrivateCacheId::from_config(id, config),
-                is_tenant_cache: directory.tenant_mark(id).is_some_and(|mark| mark.is_set),
-                keys: config.public_keys.clone(),
-            })
-            .collect()
-    }
-
     fn is_awaiting_read_key(&self) -> bool {
         // A private cache's records, even its name, are encrypted with its read key. An administrator never waits,
         // since it can derive every such key.
@@ -113,17 +59,6 @@ impl ClusterPublishing for PathAnnouncer {
         let has_all_grants = directory.is_known_to_admin(self.context.view.me)
             && !directory.is_temporary(self.context.view.me);
         !has_all_grants && directory.may_cover_undecrypted(&certificate.scopes)
-    }
-
-    /// The Unix time to record for a push now. It is later than every known removal of the path.
-    fn push_time(&self, id: CacheId, hash: &StorePathHash) -> u64 {
-        self.context.view.push_time(id, hash, now()).0
-    }
-
-    fn pushers(&self, id: CacheId, info: &PathInfo) -> FirstPushers {
-        self.context
-            .view
-            .pushers((id, *info.path.hash()), &info.nar_hash)
     }
 
     fn add_to_outbox(

@@ -48,7 +48,7 @@ impl PathAnnouncer {
         let mut gone = announced();
         let mut stored = Vec::new();
         for cache in caches {
-            for_each_row(&self.context.local, cache, |row| {
+            for_each_row(&self.context.local.store, cache, |row| {
                 let nar = &row.info.nar_hash;
                 if !self.context.local.store.is_damaged(nar) {
                     stored.push(NarTag::of(nar));

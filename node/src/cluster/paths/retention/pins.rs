@@ -18,6 +18,7 @@ use attic_store::{CacheName, Store, StoreError, StorePath, StorePathHash, record
 use thiserror::Error;
 use tokio::runtime::Handle;
 
+use crate::caches::contents::{CachedPath, closure};
 use crate::caches::{Cache, SharedCache};
 use crate::cluster::context::ClusterContext;
 use crate::cluster::log_writer::PendingCommit;
@@ -192,35 +193,27 @@ pub(crate) fn members_needing_pin(
         nodes.retain(|node| context.is_connected(node));
         nodes
     };
-    let mut to_visit = vec![*root];
-    let mut seen = BTreeSet::from([*root]);
+    let contents = context.contents(cache);
     let mut recipients = BTreeSet::new();
-    while let Some(hash) = to_visit.pop() {
-        let info = match context.local.store.path(&cache.name, &hash)? {
-            Some(row) => row.info,
-            None => {
-                // A cache need not contain every path that its paths refer to.
-                let Some(record) = context.view.path(cache.id, &hash) else {
-                    continue;
-                };
-                let holders = connected_among(context.view.holders(&record.info.nar_hash));
-                if holders.is_empty() {
-                    if !context.view.is_durable(cache.id, hash) {
-                        return Err(PinError::NoHolderConnected(record.info.path));
-                    }
-                    let keepers = connected_among(context.view.keepers());
-                    if keepers.is_empty() && !context.is_keeper() {
-                        return Err(PinError::NoKeeper(record.info.path));
-                    }
-                    recipients.extend(&keepers);
-                }
-                recipients.extend(holders);
-                record.info
-            }
+    closure([*root], |hash| {
+        let record = match contents.path(hash)? {
+            Some(CachedPath::Announced(record)) => record,
+            other => return Ok(other.map(CachedPath::into_info)),
         };
-        let references = info.references.iter().map(|path| *path.hash());
-        to_visit.extend(references.filter(|hash| seen.insert(*hash)));
-    }
+        let holders = connected_among(context.view.holders(&record.info.nar_hash));
+        if holders.is_empty() {
+            if !context.view.is_durable(cache.id, *hash) {
+                return Err(PinError::NoHolderConnected(record.info.path));
+            }
+            let keepers = connected_among(context.view.keepers());
+            if keepers.is_empty() && !context.is_keeper() {
+                return Err(PinError::NoKeeper(record.info.path));
+            }
+            recipients.extend(keepers);
+        }
+        recipients.extend(holders);
+        Ok::<_, PinError>(Some(record.info))
+    })?;
     Ok(recipients)
 }
 

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use attic_p2p::log::LogError;
 use attic_p2p::record::{PathTag, Record, RemovalReason, TouchRecord};
-use attic_store::liveness::{PathUseGraph, UnusedPaths};
+use attic_store::liveness::UnusedPaths;
 use attic_store::{CacheName, StoreError, StorePathHash};
 use thiserror::Error;
 
@@ -30,18 +30,8 @@ impl PathRetention {
     ) -> Result<UnusedPaths, ExpireError> {
         // The lock blocks local pinning. Another node that pins concurrently re-announces the removed paths.
         let _guard = self.expiry_lock.lock();
-        let mut uses = PathUseGraph::default();
-        self.context.view.for_each_use(cache.id, |path| {
-            uses.insert(path.hash, path.used_at.0, path.references);
-        })?;
-        for_each_row(&self.context.local, cache, |row| {
-            let used_at = self.context.local.store.accessed_at(row)?;
-            if used_at >= before {
-                let references = row.info.references.iter().map(|path| *path.hash());
-                uses.insert(*row.info.path.hash(), used_at, references);
-            }
-            Ok(())
-        })?;
+        // Old rows are left out: they protect nothing, and only paths with a record can expire.
+        let uses = self.context.contents(cache).uses::<ExpireError>(before)?;
         let pins = self.context.view.pins(cache.id);
         let pins = pins.iter().map(|(_, pin)| *pin.path.hash());
         // The cache's scope says whether a use also protects the paths that the used one references.
@@ -90,7 +80,7 @@ impl PathRetention {
                 let caches = &local.caches;
                 let seen = caches.record_period(&cache.name, period.as_secs(), unix_now());
                 seen.map_err(LogChangeError::Cache)?;
-                for_each_page(local, &cache, |page| {
+                for_each_page(&local.store, &cache, |page| {
                     let mut uses = Vec::new();
                     for row in page {
                         uses.push((*row.info.path.hash(), local.store.accessed_at(row)?));
@@ -244,7 +234,7 @@ impl PathRetention {
         let mut paths: HashSet<StorePathHash> = unused.paths.into_iter().collect();
         if reason == RetentionReason::Pin {
             let unpinned = std::mem::take(&mut paths);
-            for_each_row(local, cache, |row| {
+            for_each_row(&local.store, cache, |row| {
                 let hash = row.info.path.hash();
                 if !unpinned.contains(hash) {
                     paths.insert(*hash);
