@@ -4,6 +4,23 @@
 //! **Shape**: `kind (1 byte) ‖ length (varint) ‖ body`. The body is postcard, with trailing bytes allowed for fields of
 //! newer releases. Records are stored and forwarded byte for byte. Unknown or unreadable records are kept but ignored.
 //!
+//! # Adding a kind of record
+//!
+//! Logs are signed, and a bucket's journals keep them for good. So every later release has to read a kind that was once
+//! released. Files are below `p2p/src/`.
+//!
+//! 1. Add a variant to [`Record`], with the next unused number in `kind`, and decode it. Add its bytes to
+//!    `p2p/tests/it/golden.rs`.
+//! 2. The compiler then asks for each decision: its effect and whether it may be encrypted (`directory/fold.rs`),
+//!    whether a checkpoint keeps it (`directory/live.rs`), whether it may use a log's reserve (`replica.rs`), and
+//!    whether a former member's log may go with it (`directory/ended_jobs.rs`).
+//! 3. If it adds state to the directory, clear that in `clear_authors`, and add it to `directory/digest.rs`. If the
+//!    same logs now fold to different rows, raise `FOLD_VERSION`, or members of the two releases report each other as
+//!    misbehaving.
+//! 4. If it names a record of another log, add it to `log_dependencies` and `may_publish`.
+//! 5. List it in `docs/design/protocol.md`. Members of earlier releases pass it on, but ignore it. Write no second
+//!    record for them. If all members must act on it, the changelog tells operators to upgrade them first.
+//!
 //! [`Directory`]: crate::directory::Directory
 
 use std::collections::BTreeSet;

@@ -47,7 +47,7 @@ pub enum Benchmark {
     /// warm,cache,store,slow-cache,slow-store,far,upstream,relayed; by default all but warm),
     /// `ATTIC_NODE_BENCH_CORPUS` (S, L1), `ATTIC_NODE_BENCH_NIX` (system, newer) and `ATTIC_NODE_BENCH_RTT_MS`
     Closure,
-    /// A laptop at home fetches a closure (`ATTIC_NODE_BENCH_CORPUS`) that the public cache and a far
+    /// A laptop at home fetches a closure (`ATTIC_NODE_BENCH_CORPUS`) that an external cache and a far
     /// colleague's Nix store have, against a laptop without a node; not among `all`
     Home,
     /// Real Nix has a closure and fetches its security update from a member 30 ms away, against nginx

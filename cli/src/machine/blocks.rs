@@ -1,4 +1,27 @@
 //! Reads and writes our general blocks in nix.conf: default settings, a CI job's caches, and a replaced link.
+//!
+//! # Adding a line to nix.conf
+//!
+//! Most settings of Nix apply to all its caches. `OLD_DEFAULTS` lists some that harm the others.
+//!
+//! If every machine gets the line, add it to `cli/packaging/nix.conf`, and to the lines that
+//! `testnet/tests/it/long/nix_settings.rs` expects. If you change or remove a line, `DEFAULTS` must still recognise the
+//! old one, which installed machines have.
+//!
+//! If the line depends on a choice, change these files below `cli/src/machine/`:
+//!
+//! 1. Add a field to `MachineSetup` in `setup.rs`, and set it in the subcommand.
+//! 2. Define a [`SettingsBlockKind`] for the line here. [`NixConf`] can then undo the edit byte for byte.
+//! 3. Read the field from the file in `MachineSnapshot::setup`, in `observe.rs`.
+//! 4. Write the block in `edit`, in `plan/nix_conf.rs`. Clear the field in `MachineSetup::clear_nix`, for `uninstall`.
+//! 5. Add a case to `tests/tables.rs`.
+//!
+//! Either way, the Nix modules need the line too. Add it to `nix.settings` and to `lines` in
+//! `cli/packaging/nix/common.nix`, and test it in `test.nix` beside that. Give its reason under "What install changes"
+//! in `docs/guides/install.md`.
+//!
+//! `testnet/scripts/long-tests.sh nix_settings modules_evaluate` runs both tests. The second needs nixpkgs, as
+//! `testnet/README.md` explains.
 
 use std::path::{Path, PathBuf};
 

@@ -171,7 +171,9 @@ impl BatchEvaluation {
             (HoldBackCause::Quarantined, _) => STILL_IN_STORE_HINT.to_owned(),
             (HoldBackCause::Unknown, Some(_)) => "it waits for an answer".to_owned(),
             (HoldBackCause::Unknown, None) if is_fetched => {
-                format!("it waits for an answer; if that cache is public, publish it with {push}")
+                format!(
+                    "it waits for an answer; if anybody may read that cache, publish it with {push}"
+                )
             }
             (HoldBackCause::Unknown, None) => PRIVACY_UNKNOWN_HINT.to_owned(),
         };
@@ -179,8 +181,9 @@ impl BatchEvaluation {
             hint.extend(self.advice_on_inputs(index, cache, store_dir));
         }
         if let Some(skip) = skip {
-            hint +=
-                &format!("; if that cache is public, `{skip}` releases all builds from its paths");
+            hint += &format!(
+                "; if anybody may read that cache, `{skip}` releases all builds from its paths"
+            );
         }
         let is_own = self.at(index).path == self.at(needed).path;
         let status = HoldBackReason { cause, is_own };

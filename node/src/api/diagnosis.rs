@@ -60,7 +60,7 @@ pub enum MissReason {
     Unknown,
     /// A member has not replied in time, and might have it.
     NoReply,
-    /// An upstream or a public cache has failed or not replied in time, and might have it.
+    /// An upstream or another external cache has failed or not replied in time, and might have it.
     UpstreamUnreachable,
     /// It was removed from the cache, has expired, or is in quarantine.
     Removed,
@@ -116,13 +116,13 @@ pub struct ServedPath {
     /// Whether the first pusher is the responding node.
     #[serde(default)]
     pub was_pushed_here_first: bool,
-    /// The URL of the public upstream that would deliver the path now, instead of the members.
+    /// The URL of the external cache that would deliver the path now, instead of the members.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub left_to: Option<String>,
-    /// A sentence for the user about the path's alternative source: the public cache, or the members.
+    /// A sentence for the user about the path's alternative source: the external cache, or the members.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub other_source: Option<String>,
-    /// Set instead of `other_source`: why the public cache that has signed the path cannot deliver it now.
+    /// Set instead of `other_source`: why the external cache that has signed the path cannot deliver it now.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub other_source_fault: Option<String>,
 }

@@ -156,13 +156,13 @@ impl UpstreamKeys {
         Self::new(&cache.skip_signed_by, &cache.upstream_key_names)
     }
 
-    /// Returns the keys that show a build's input to be from an upstream: the cache's, and the node's public ones.
+    /// Returns the keys that show a build's input to be from an upstream: the cache's, and those of open caches.
     pub fn for_inputs(session: &PushPlanReply) -> Self {
         Self::new(&session.skip_signed_by, &session.upstream_key_names)
             .with_public(parse_keys(&session.public_upstream_keys))
     }
 
-    /// Adds the keys of the node's public upstreams, whose signature shows that a path is not private.
+    /// Adds the keys of open external caches, whose signature shows that a path is not private.
     pub(crate) fn with_public(self, public: impl Iterator<Item = PublicKey>) -> Self {
         Self {
             keys: self.keys.keys().iter().cloned().chain(public).collect(),

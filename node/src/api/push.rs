@@ -96,7 +96,8 @@ pub struct PushPlanReply {
     /// Also skip a missing path signed under one of these names, whose keys are unknown.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub upstream_key_names: Vec<String>,
-    /// The keys of the node's public upstream caches, in text form. A path that they have signed is not private.
+    /// The keys of external caches that anybody may read, in text form: cache.nixos.org's, and `nix-store.public-keys`.
+    /// A path that they have signed is not private.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub public_upstream_keys: Vec<String>,
     /// Push paths regardless of their signatures.

@@ -223,7 +223,7 @@ sections! {
         /// Whether to substitute from the Nix stores of other members.
         take: bool = Text("true") => one(value::switch);
         /// Paths signed by one of these keys are offered to all members, and accepted from them.
-        /// Name only keys of public caches.
+        /// Name only keys of external caches that anybody may read.
         public_keys: Vec<PublicKey> = ListOf(NIXOS_KEY) => list(value::public_key);
         /// Names of paths that are never offered, nor pushed by queue or watch-store, without the
         /// hash; * stands for any characters. While one of them can match no name, or looks like a
@@ -292,11 +292,11 @@ sections! {
         /// NARs fetched from upstreams at once; more wait. Each takes some MiB of memory, and what
         /// its compression needs: 256 MiB of xz at the very most.
         downloads_max: usize = Text("32") => count(1, 256);
-        /// Whether a path that members have may come from the public cache that has signed it, if that
-        /// is faster and the system's nix.conf names it. False spares a metered line.
+        /// Whether a path that members have may come from the external cache that has signed it, if
+        /// that is faster and the system's nix.conf names it. False spares a metered line.
         public_caches: bool = Text("true") => one(value::switch);
-        /// HTTP proxy for upstreams, public caches, OpenID Connect and `import`, or "off". Unset
-        /// means https_proxy, http_proxy or all_proxy of the environment.
+        /// HTTP proxy for upstreams, other external caches, OpenID Connect and `import`, or "off".
+        /// Unset means https_proxy, http_proxy or all_proxy of the environment.
         proxy: Option<String> = Unset("http://proxy.example.org:3128") => optional(value::proxy);
         /// Hosts, domains and networks that are reached without that proxy, besides those in the
         /// variable no_proxy.

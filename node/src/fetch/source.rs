@@ -11,6 +11,25 @@
 //!
 //! [`resolve`](crate::fetch::resolve) orders the sources, and [`download`](crate::fetch::download) verifies, serves and
 //! keeps their NARs. In a [`race`], an upstream or one of the [`public_caches`] competes with the members.
+//!
+//! # Adding a source
+//!
+//! [`samples`] is a small example, and [`upstream`] is one that keeps what it fetches. Files are below `node/src/`.
+//!
+//! 1. Add a module here, and a row to the table above. Declare its configuration keys in `config/keys.rs`.
+//! 2. Implement [`PathSource`]. Its [`Miss`] must tell an outage from absence. Return only paths whose signature you
+//!    have checked, that the cache's readers may see, and that were not removed from it. Name a path only to the
+//!    members that `ClusterContext::audience` returns.
+//! 3. Implement [`RemoteNar`] and its `NarTransfer` to deliver the bytes. `download` verifies and serves them. It keeps
+//!    them if you set `keep_as` and implement `publication`. Set `DownloadKey::private_cache` for bytes that only one
+//!    cache may get.
+//! 4. Add the source to `PathResolver::sources`, in `fetch/resolve.rs`. If it needs a cluster, it belongs in
+//!    `ClusterSources`, in the same file. Otherwise it is a field of `PathResolver`, which `service.rs` builds. If
+//!    `find_nar` needs the store path, extend `needs_path_in_url`.
+//! 5. Add a variant to [`Origin`], and name it for `doctor` in `service/status/diagnosis.rs`.
+//! 6. Add a field to `SentBytesByOrigin` in `api/inspect.rs`, and count it in `local_node/traffic.rs`. Show it on the
+//!    web page, in `plot.js`, `style.css` and `types.d.ts` of `http/page/`.
+//! 7. Name the source under "Fetch" in `docs/design/architecture.md`, and rewrite the manual's generated pages.
 
 use std::sync::Arc;
 

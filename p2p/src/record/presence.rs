@@ -75,6 +75,10 @@ impl MemberPresence {
 /// What a member's program and configuration let it do for others.
 ///
 /// **Shape**: one bit for each ability, never reused. Unknown bits are ignored.
+///
+/// A new ability gets a constant of its own, from bit 11 on. A node sets it in
+/// `node/src/cluster/replica/member_records.rs`, and others read it with `has_ability`. Do not add it to
+/// [`Self::CURRENT`]: a member that lacks one of those bits counts as older than 0.9.0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberAbilities(u64);
 

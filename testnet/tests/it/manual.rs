@@ -17,6 +17,7 @@ fn pages() -> Vec<MarkdownPage> {
         repository("README.md"),
         repository("CHANGELOG.md"),
         repository("CONTRIBUTING.md"),
+        repository("testnet/README.md"),
     ];
     add_pages(&repository("docs"), &mut files);
     files.iter().map(|file| MarkdownPage::read(file)).collect()

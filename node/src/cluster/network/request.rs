@@ -1,6 +1,28 @@
 //! Defines one type for each request that a member can send to another, with its response type and its send policy.
 //!
 //! [`call`](super::call) sends them. A peer takes a limited number at a time, so each request needs one of its slots.
+//!
+//! # Adding a request
+//!
+//! `ReadClock` is a small example. Files are below `node/src/`.
+//!
+//! 1. Append a variant each to [`PeerQuery`] and [`PeerReply`], document them, and add their bytes to a `golden_` test
+//!    in their file. The first byte is the variant's position, so never reorder, change or remove a variant. Limit the
+//!    length of a list in `decode`.
+//! 2. Declare the request here with `request!`, and choose its [`SendPolicy`]. `CONNECTED_ONLY` reaches only connected
+//!    members, and `DIALING` dials first.
+//! 3. Reply to it in `service/peer_requests.rs`: in `respond_blocking`, or in `respond` if you need to await or need
+//!    `Services`. The sender is a member. If the reply concerns a cache, check `may_read`. A reply with bytes of a NAR
+//!    goes through `UploadRateLimiter::admit`. If the reply needs keys or rights that may have just arrived, add the
+//!    query to `must_wait_for_changes` in `cluster/replica/driver.rs`.
+//! 4. Add the query to `queries` in `tests/secrecy.rs`, which checks that its reply reveals nothing private. If the
+//!    reply changes by itself, as the time does, add it to `QUERIES_THAT_DIFFER`.
+//! 5. Send it with `call`, or to several members with `call_each`. Write no dial and no retry.
+//!    `ClusterContext::connected` lists the connected members. Name a path only to those that
+//!    `ClusterContext::audience` returns.
+//! 6. A member of an earlier release drops the request. Treat that like any failed call, and write no fallback for it.
+//!    If the sender must know beforehand, add a bit to `MemberAbilities`. If operators must upgrade for the feature to
+//!    work, say so in the changelog.
 
 use attic_p2p::builds::claims::ClaimReport;
 use attic_p2p::copies::KeepReply;

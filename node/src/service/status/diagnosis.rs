@@ -285,7 +285,7 @@ async fn find_at_source(
     if let Some(sides) = sides {
         describe_public_cache(&mut served, &sides).await;
     } else if is_comparison_off {
-        let text = "A public cache has signed it, but is not tried, because `pull-through.public-caches` is false";
+        let text = "An external cache has signed it, but is not tried, because `pull-through.public-caches` is false";
         served.other_source = Some(text.to_owned());
     }
     Ok((served, path.origin))

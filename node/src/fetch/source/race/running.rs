@@ -242,7 +242,7 @@ impl RaceTask {
                 Ok(path) => path.nar,
                 Err(miss) => {
                     return Err(FailedAttempt {
-                        error: DownloadError::unavailable("its public cache does not offer it"),
+                        error: DownloadError::unavailable("its external cache does not offer it"),
                         is_final: miss.reason() == MissReason::Unknown,
                     });
                 }
