@@ -19,7 +19,7 @@ use attic_node_core::api::quarantine::Quarantine;
 use attic_node_core::api::{PlanPath, PlanRequest, PushPlanReply};
 use attic_node_core::auto_push::policy::attributes::PathPrivacy;
 use attic_store::cache_name::CacheName;
-use attic_store::chunker::ChunkerParams;
+use attic_store::chunker::CHUNKER_VERSION;
 use attic_store::frame::FrameEncoder;
 use attic_store::narinfo::PathInfo;
 use attic_store::store_path::{StoreDir, StorePath, StorePathHash};
@@ -136,7 +136,6 @@ pub struct PlannedPush {
     pub(crate) client: Client,
     pub(crate) cache: CacheName,
     pub(crate) reply: PushPlanReply,
-    params: ChunkerParams,
     paths: Vec<PlannedPushPath>,
     /// The paths that [`PlanOptions::skip_removed`] has left out. They are not in `paths`.
     pub(crate) removed: Vec<LocalPath>,
@@ -173,10 +172,9 @@ impl PlannedPush {
                 ours: closure.store_dir,
             });
         }
-        let version = u8::try_from(reply.chunker_version).ok();
-        let params = version
-            .and_then(ChunkerParams::from_byte)
-            .ok_or(PushError::Chunker(reply.chunker_version))?;
+        if reply.chunker_version != u32::from(CHUNKER_VERSION) {
+            return Err(PushError::Chunker(reply.chunker_version));
+        }
         let mut removed = Vec::new();
         if options.skip_removed {
             let hashes: BTreeSet<_> = reply.removed.iter().copied().collect();
@@ -190,7 +188,7 @@ impl PlannedPush {
         // The node compares uncompressed sizes with its size cap, but a path may fit once it is compressed.
         if paths.iter().any(is_over_cap) {
             let reconsidered = spawn_blocking(move || {
-                recheck_compressed_size(&mut paths, params);
+                recheck_compressed_size(&mut paths);
                 paths
             });
             paths = reconsidered.await.expect("reading does not panic");
@@ -199,7 +197,6 @@ impl PlannedPush {
             client,
             cache: cache.clone(),
             reply,
-            params,
             paths,
             removed,
             excluded: Vec::new(),
@@ -450,7 +447,6 @@ impl PlannedPush {
             build_seconds: options.build_seconds.clone(),
             nars: self.nars,
             batches,
-            params: self.params,
             body_max: self.reply.body_max.min(BODY_LEN_MAX) as usize,
             windows: WindowPool::new(jobs),
             encoders: EncoderPool::new(threads.map_or(1, usize::from), encoder),

@@ -1,46 +1,23 @@
 //! Cuts a NAR into chunks by content, so that similar NARs share most of their chunks.
 //!
 //! [`Chunker`] is FastCDC (Xia et al., 2020, normalisation level 1) over the uncompressed NAR. Each manifest records
-//! the version of the [`ChunkerParams`], so NARs cut with older ones stay readable. The crate documentation has the
-//! measurement that chose the parameters.
+//! the [`CHUNKER_VERSION`], so that a later version can have other parameters. The crate documentation has the
+//! measurement that chose them.
 
 use fastcdc::v2020::FastCDC;
-use serde::{Deserialize, Serialize};
 
 /// Maximum chunk length in bytes for any version. Bounds buffers and untrusted lengths.
 pub const CHUNK_LEN_MAX: usize = 1 << 20;
 
-/// A version of the chunking parameters.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[repr(u8)]
-pub enum ChunkerParams {
-    /// FastCDC 2020, minimum 32, average 128, maximum 512 KiB.
-    V1 = 1,
-}
-
-impl ChunkerParams {
-    /// The parameters new NARs are cut with.
-    pub const CURRENT: ChunkerParams = ChunkerParams::V1;
-
-    /// Decodes a stored version byte. `None` if unknown.
-    pub fn from_byte(byte: u8) -> Option<Self> {
-        (byte == Self::V1 as u8).then_some(Self::V1)
-    }
-
-    /// Minimum, average and maximum chunk length in bytes.
-    pub fn lens(self) -> (usize, usize, usize) {
-        match self {
-            Self::V1 => (32 << 10, 128 << 10, 512 << 10),
-        }
-    }
-}
+/// The version of the chunking parameters: FastCDC 2020, minimum 32, average 128, maximum 512 KiB.
+pub const CHUNKER_VERSION: u8 = 1;
 
 /// Cuts a byte stream into chunks.
 ///
-/// The cuts depend on the bytes and the parameters alone, never on how the bytes were split over calls. A chunk is
+/// The cuts depend on the bytes alone, never on how the bytes were split over calls. A chunk is
 /// passed on as soon as its end is certain, or 32 KiB later. At most four chunks of the maximum length are buffered.
+#[derive(Default)]
 pub struct Chunker {
-    params: ChunkerParams,
     pending: Vec<u8>,
     /// Offset of the next chunk in `pending`.
     start: usize,
@@ -49,19 +26,10 @@ pub struct Chunker {
 }
 
 impl Chunker {
-    pub fn new(params: ChunkerParams) -> Self {
-        Self {
-            params,
-            pending: Vec::new(),
-            start: 0,
-            scanned: 0,
-        }
-    }
-
     /// Takes the next bytes and passes every chunk they complete to `emit`, in order.
     pub fn push(&mut self, mut bytes: &[u8], emit: &mut impl FnMut(&[u8])) {
         // Emitted bytes are removed only when the buffer of four longest chunks is full, so that bytes seldom move.
-        let window = 4 * self.params.lens().2;
+        let window = 4 * CUT_LEN_MAX;
         while !bytes.is_empty() {
             let capacity = window - self.pending.len();
             let (now, later) = bytes.split_at(capacity.min(bytes.len()));
@@ -89,11 +57,10 @@ impl Chunker {
     /// Emits the chunks that later input cannot change: a chunk is final if it ends before the
     /// pending data does or has the maximum length.
     fn emit_final_chunks(&mut self, emit: &mut impl FnMut(&[u8])) {
-        let (_, _, max) = self.params.lens();
         loop {
             let len = self.next_len();
             let pending = self.pending.len() - self.start;
-            if len == pending && len < max {
+            if len == pending && len < CUT_LEN_MAX {
                 self.scanned = len & !1;
                 return;
             }
@@ -113,18 +80,27 @@ impl Chunker {
     /// Resumes the previous scan. The hash at a byte depends only on that byte and the 63 before
     /// it, because older bytes are shifted out of its 64 bits.
     fn next_len(&self) -> usize {
-        let (min, avg, max) = self.params.lens();
         let chunk = &self.pending[self.start..];
-        let len_from = |from| FastCDC::new(chunk, from, avg, max).cut(0, chunk.len()).1;
-        let from = self.scanned.saturating_sub(HASH_WINDOW_LEN).max(min);
+        let len_from = |from| {
+            FastCDC::new(chunk, from, CUT_LEN_AVERAGE, CUT_LEN_MAX)
+                .cut(0, chunk.len())
+                .1
+        };
+        let from = self
+            .scanned
+            .saturating_sub(HASH_WINDOW_LEN)
+            .max(CUT_LEN_MIN);
         match len_from(from) {
             // The hash restarts at `from`, so a cut in the bytes that were already scanned is false. Scan them all.
-            len if from > min && len < self.scanned => len_from(min),
+            len if from > CUT_LEN_MIN && len < self.scanned => len_from(CUT_LEN_MIN),
             len => len,
         }
     }
 }
 
+const CUT_LEN_MIN: usize = 32 << 10;
+const CUT_LEN_AVERAGE: usize = 128 << 10;
+const CUT_LEN_MAX: usize = 512 << 10;
 /// A scan resumes only after this many new bytes, so that small writes do not each pay for one.
 const SCAN_LEN_MIN: usize = 32 << 10;
 /// The bytes on which the rolling hash depends. A resumed scan goes back this far to rebuild it.
@@ -140,7 +116,7 @@ mod tests {
 
     fn cut(pieces: &[&[u8]]) -> Vec<Vec<u8>> {
         let mut chunks = Vec::new();
-        let mut chunker = Chunker::new(ChunkerParams::CURRENT);
+        let mut chunker = Chunker::default();
         for piece in pieces {
             chunker.push(piece, &mut |chunk| chunks.push(chunk.to_vec()));
         }
@@ -158,7 +134,8 @@ mod tests {
     fn chunks_keep_to_their_bounds_and_lose_nothing() {
         let data = noise(&[1], 5_000_000);
         let chunks = cut(&[&data]);
-        let (min, _, max) = ChunkerParams::CURRENT.lens();
+        let min = CUT_LEN_MIN;
+        let max = CUT_LEN_MAX;
         let (last, rest) = chunks.split_last().expect("chunks");
         assert!(rest.iter().all(|chunk| (min..=max).contains(&chunk.len())));
         assert!(last.len() <= max);
@@ -204,7 +181,7 @@ mod tests {
         let ends: Vec<usize> = ends.collect();
         let mut lens = Vec::new();
         let mut pushed = 0;
-        let mut chunker = Chunker::new(ChunkerParams::CURRENT);
+        let mut chunker = Chunker::default();
         for piece in noise(&[3], 3_000_000).chunks(1000) {
             chunker.push(piece, &mut |chunk| lens.push(chunk.len()));
             pushed += piece.len();
@@ -220,7 +197,6 @@ mod tests {
     fn resumed_scan_matches_a_full_scan() {
         for scanned in [134_402, 164_226, 150_000] {
             let chunker = Chunker {
-                params: ChunkerParams::CURRENT,
                 pending: noise(&[3], 300_000),
                 start: 0,
                 scanned,

@@ -3,11 +3,10 @@
 //! A frame is exactly one zstd frame that decodes to exactly one chunk. Each carries its own length and no dictionary,
 //! so frames laid end to end are a valid `.nar.zst`: a node serves a NAR by concatenating what it stores.
 //!
-//! Frames are deterministic. [`FrameCodec`] pins the compressor's level and flags, and `Cargo.lock` its
+//! Frames are deterministic. [`CODEC_VERSION`] pins the compressor's level and flags, and `Cargo.lock` its
 //! version, so every node turns a chunk into the same bytes and a download begun at one node can be resumed at another.
 //! A golden vector in the tests fails when an update would change the bytes.
 
-use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use twox_hash::XxHash3_64;
 use zstd::bulk::{Compressor, Decompressor};
@@ -15,24 +14,9 @@ use zstd::zstd_safe::{find_frame_compressed_size, get_frame_content_size};
 
 use crate::chunker::CHUNK_LEN_MAX;
 
-/// The versioned rule that turns a chunk into its frame.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[repr(u8)]
-pub enum FrameCodec {
-    /// zstd level 2 with the content size and without checksum; a chunk that shrinks by less than
-    /// 1/32 is kept as raw blocks, which decode at memory speed.
-    V1 = 1,
-}
-
-impl FrameCodec {
-    /// The codec new frames are made with.
-    pub const CURRENT: FrameCodec = FrameCodec::V1;
-
-    /// Decodes a stored codec byte. `None` if unknown.
-    pub fn from_byte(byte: u8) -> Option<Self> {
-        (byte == Self::V1 as u8).then_some(Self::V1)
-    }
-}
+/// The version of the rule that turns a chunk into its frame: zstd level 2 with the content size and without checksum;
+/// a chunk that shrinks by less than 1/32 is kept as raw blocks, which decode at memory speed.
+pub const CODEC_VERSION: u8 = 1;
 
 #[derive(Debug, Error, PartialEq, Eq)]
 pub enum FrameError {
@@ -60,7 +44,7 @@ pub struct FrameEncoder {
 }
 
 impl FrameEncoder {
-    /// An encoder for [`FrameCodec::CURRENT`].
+    /// An encoder for [`CODEC_VERSION`].
     pub fn new() -> Self {
         Self::with_level(V1_LEVEL)
     }
@@ -198,7 +182,7 @@ pub(crate) fn check_frame(frame: &[u8], raw_len: usize) -> Result<(), FrameError
 }
 
 /// Whether a frame declares `raw_len` as its content size and is in zstd's single-segment mode, like those of
-/// [`FrameCodec::V1`]. A client then needs no more memory than that to decode it.
+/// [`CODEC_VERSION`]. A client then needs no more memory than that to decode it.
 pub fn declares_len(frame: &[u8], raw_len: u32) -> bool {
     // The header's flags follow the four bytes of magic.
     let flags = frame.get(4).copied().unwrap_or(0);
@@ -282,7 +266,7 @@ mod tests {
         }
     }
 
-    /// One input, one frame, on every machine. A change here is a change of the format and needs a new [`FrameCodec`].
+    /// One input, one frame, on every machine. A change here is a change of the format and needs a new [`CODEC_VERSION`].
     #[test]
     fn same_chunk_gives_the_same_frame_bytes_everywhere() {
         let text: Vec<u8> = (0u32..20_000)

@@ -15,7 +15,7 @@ use std::io::Read;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, TryRecvError};
 
-use crate::chunker::{Chunker, ChunkerParams};
+use crate::chunker::Chunker;
 use crate::error::{ImportError, Result};
 use crate::frame::{self, FrameEncoder};
 use crate::hash::{ChunkId, FileHash, NarHash};
@@ -301,7 +301,7 @@ type PreparedChunk = (ZstdChunk, Option<ChunkLocation>);
 
 impl StreamingImport<'_> {
     fn read(&mut self, nar: &mut dyn Read) -> Result<(), ImportError> {
-        let mut chunker = Chunker::new(ChunkerParams::CURRENT);
+        let mut chunker = Chunker::default();
         let mut buffer = vec![0; READ_LEN];
         let mut chunks = Vec::new();
         loop {
@@ -484,7 +484,7 @@ impl StoreInner {
                 ZstdChunk::encode(&mut encoder, ChunkId::of(chunk), chunk);
             entries.push(appender.chunk(lease, &entry, &frame, cap).map(|_| entry));
         };
-        let mut chunker = Chunker::new(ChunkerParams::CURRENT);
+        let mut chunker = Chunker::default();
         chunker.push(bytes, &mut store);
         chunker.finish(&mut store);
         entries.into_iter().collect()

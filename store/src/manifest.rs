@@ -9,8 +9,8 @@
 //! | head offset | bytes | field |
 //! |---|---|---|
 //! | 0 | 4 | magic `AMF1` |
-//! | 4 | 1 | [`ChunkerParams`] |
-//! | 5 | 1 | [`FrameCodec`] |
+//! | 4 | 1 | [`CHUNKER_VERSION`] |
+//! | 5 | 1 | [`CODEC_VERSION`] |
 //! | 6 | 2 | zero |
 //! | 8 | 32 | NarHash |
 //! | 40 | 8 | NAR bytes |
@@ -29,9 +29,9 @@
 
 use thiserror::Error;
 
-use crate::chunker::{CHUNK_LEN_MAX, ChunkerParams};
+use crate::chunker::{CHUNK_LEN_MAX, CHUNKER_VERSION};
 use crate::fields::{array_at, u32_at, u64_at};
-use crate::frame::{FrameCodec, frame_len_max};
+use crate::frame::{CODEC_VERSION, frame_len_max};
 use crate::hash::{ChunkId, FileHash, NarHash};
 
 /// The most chunks a NAR can have: 256 GiB at the average chunk length.
@@ -52,8 +52,6 @@ pub struct ManifestEntry {
 /// [`file_size`](Manifest::file_size), and every entry is within the bounds of a frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Manifest {
-    params: ChunkerParams,
-    codec: FrameCodec,
     nar_hash: NarHash,
     nar_size: u64,
     file_hash: FileHash,
@@ -80,7 +78,7 @@ pub enum ManifestError {
 }
 
 impl Manifest {
-    /// Creates a manifest with the current chunker and codec versions, summing the entries' sizes.
+    /// Creates a manifest, summing the entries' sizes.
     pub fn new(
         nar_hash: NarHash,
         file_hash: FileHash,
@@ -96,8 +94,6 @@ impl Manifest {
             return Err(ManifestError::Entry(index));
         }
         Ok(Self {
-            params: ChunkerParams::CURRENT,
-            codec: FrameCodec::CURRENT,
             nar_hash,
             nar_size: chunks.iter().map(|entry| u64::from(entry.raw_len)).sum(),
             file_hash,
@@ -146,7 +142,7 @@ impl Manifest {
         let entries = self.chunks.len() + self.listing.len();
         let mut out = Vec::with_capacity(HEAD_LEN + entries * ENTRY_LEN);
         out.extend_from_slice(MAGIC);
-        out.extend_from_slice(&[self.params as u8, self.codec as u8, 0, 0]);
+        out.extend_from_slice(&[CHUNKER_VERSION, CODEC_VERSION, 0, 0]);
         out.extend_from_slice(self.nar_hash.as_bytes());
         out.extend_from_slice(&self.nar_size.to_le_bytes());
         out.extend_from_slice(self.file_hash.as_bytes());
@@ -168,10 +164,9 @@ impl Manifest {
         let (head, entries) = bytes
             .split_at_checked(HEAD_LEN)
             .filter(|(head, _)| head.starts_with(MAGIC))
-            .filter(|(head, _)| head[6..8] == [0, 0] && head[96..] == [0; 32])
+            .filter(|(head, _)| head[4..8] == [CHUNKER_VERSION, CODEC_VERSION, 0, 0])
+            .filter(|(head, _)| head[96..] == [0; 32])
             .ok_or(ManifestError::Version)?;
-        let params = ChunkerParams::from_byte(head[4]).ok_or(ManifestError::Version)?;
-        let codec = FrameCodec::from_byte(head[5]).ok_or(ManifestError::Version)?;
         let chunks = u32_at(head, 88) as usize;
         let listing = u32_at(head, 92) as usize;
         if chunks.max(listing) > CHUNKS_MAX {
@@ -181,7 +176,7 @@ impl Manifest {
             return Err(ManifestError::Len(bytes.len()));
         }
         let (chunks, listing) = entries.split_at(chunks * ENTRY_LEN);
-        let mut manifest = Self::new(
+        let manifest = Self::new(
             NarHash::from_bytes(array_at(head, 8)),
             FileHash::from_bytes(array_at(head, 48)),
             chunks.chunks_exact(ENTRY_LEN).map(decode_entry).collect(),
@@ -190,8 +185,6 @@ impl Manifest {
         if (manifest.nar_size, manifest.file_size) != (u64_at(head, 40), u64_at(head, 80)) {
             return Err(ManifestError::Sizes);
         }
-        manifest.params = params;
-        manifest.codec = codec;
         Ok(manifest)
     }
 }

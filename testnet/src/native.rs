@@ -7,7 +7,7 @@ use attic_node_core::api::wire::{ChunkHeader, encode_commit};
 use attic_node_core::api::{
     CommitOutcome, CommitPath, CommitReply, CommitRequest, PlanPath, PlanRequest, PushPlanReply,
 };
-use attic_store::chunker::{Chunker, ChunkerParams};
+use attic_store::chunker::Chunker;
 use attic_store::frame::FrameEncoder;
 use attic_store::hash::ChunkId;
 use attic_store::narinfo::{NarInfo, PathInfo};
@@ -117,7 +117,7 @@ pub fn info(upload: &SyntheticUpload) -> PathInfo {
 /// Cuts a NAR as the node does.
 pub fn chunks(nar: &[u8]) -> Vec<Vec<u8>> {
     let mut chunks = Vec::new();
-    let mut chunker = Chunker::new(ChunkerParams::CURRENT);
+    let mut chunker = Chunker::default();
     let mut emit = |chunk: &[u8]| chunks.push(chunk.to_vec());
     chunker.push(nar, &mut emit);
     chunker.finish(&mut emit);

@@ -116,8 +116,6 @@ const GROUP_LEN: usize = 1 << 20;
 mod tests {
     use std::fs;
 
-    use attic_store::chunker::ChunkerParams;
-
     use super::*;
     use crate::nix::LocalPath;
     use crate::push::window::{WINDOW_LEN, WindowPool, read};
@@ -142,9 +140,8 @@ mod tests {
         let info = crate::fixtures::info(0, text.len() as u64 + 112, &[]);
         let path = Arc::new(LocalPath::new(info, location));
         let encoders = EncoderPool::new(threads, FrameEncoder::for_sending);
-        let params = ChunkerParams::CURRENT;
         let pool = WindowPool::new(1);
-        let mut windows = read(vec![path], None, Arc::new(NullObserver), params, pool);
+        let mut windows = read(vec![path], None, Arc::new(NullObserver), pool);
         let mut encoding = Vec::new();
         while let Some(window) = windows.recv().await {
             let window = Arc::new(window.unwrap());

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 
 use attic_node_core::nix_store::dump::dump;
-use attic_store::chunker::{Chunker, ChunkerParams};
+use attic_store::chunker::Chunker;
 use attic_store::frame::FrameEncoder;
 use attic_store::hash::ChunkId;
 
@@ -13,10 +13,10 @@ use super::plan::{PlannedPushPath, SendDecision};
 use crate::nix::LocalPath;
 
 /// Changes `OverSizeCap` to `Send` for paths that fit once compressed. Blocks while reading them.
-pub(super) fn recheck_compressed_size(paths: &mut [PlannedPushPath], params: ChunkerParams) {
+pub(super) fn recheck_compressed_size(paths: &mut [PlannedPushPath]) {
     for planned in paths {
         if let SendDecision::OverSizeCap { capacity, .. } = planned.decision
-            && fits_compressed(&planned.path, capacity, params)
+            && fits_compressed(&planned.path, capacity)
         {
             planned.decision = SendDecision::Send { unproven: None };
         }
@@ -24,11 +24,11 @@ pub(super) fn recheck_compressed_size(paths: &mut [PlannedPushPath], params: Chu
 }
 
 /// Chunks and compresses the path's NAR as the node would, and stops once it exceeds `capacity` bytes.
-fn fits_compressed(path: &LocalPath, capacity: u64, params: ChunkerParams) -> bool {
+fn fits_compressed(path: &LocalPath, capacity: u64) -> bool {
     let mut len = 0;
     let mut known = BTreeSet::new();
     let mut encoder = FrameEncoder::new();
-    let mut chunker = Chunker::new(params);
+    let mut chunker = Chunker::default();
     let mut add = |chunk: &[u8]| {
         if len <= capacity && known.insert(ChunkId::of(chunk)) {
             let frame = encoder.encode(chunk);

@@ -19,7 +19,6 @@ use attic_node_core::api::wire::{
 };
 use attic_node_core::api::{CommitOutcome, CommitPath, CommitRequest};
 use attic_store::cache_name::CacheName;
-use attic_store::chunker::ChunkerParams;
 use attic_store::hash::ChunkId;
 use attic_store::store_path::StorePath;
 use bytes::Bytes;
@@ -50,7 +49,6 @@ pub(super) struct BatchUploader {
     /// The source of the NARs in an import from another cache. With `None`, they come from the local store.
     pub(super) nars: Option<Arc<dyn NarSource>>,
     pub(super) batches: Vec<UploadBatch>,
-    pub(super) params: ChunkerParams,
     pub(super) body_max: usize,
     pub(super) windows: Arc<WindowPool>,
     pub(super) encoders: EncoderPool,
@@ -256,7 +254,7 @@ impl BatchUploader {
         }
         let nars = self.nars.clone();
         let observer = Arc::clone(&self.observer);
-        let mut windows = read(paths, nars, observer, self.params, self.windows.clone());
+        let mut windows = read(paths, nars, observer, self.windows.clone());
         let mut already_sent = HashSet::new();
         while let Some(window) = windows.recv().await {
             let window = Arc::new(window.map_err(AttemptError::Unreadable)?);

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 
 use attic_node_core::nix_store::dump::{DumpError, dump_and_check};
-use attic_store::chunker::{CHUNK_LEN_MAX, Chunker, ChunkerParams};
+use attic_store::chunker::{CHUNK_LEN_MAX, Chunker};
 use attic_store::hash::ChunkId;
 use thiserror::Error;
 use tokio::runtime::Handle;
@@ -114,7 +114,6 @@ pub(super) fn read(
     paths: Vec<Arc<LocalPath>>,
     nars: Option<Arc<dyn NarSource>>,
     observer: Arc<dyn PushObserver>,
-    params: ChunkerParams,
     pool: Arc<WindowPool>,
 ) -> Receiver<Result<ChunkWindow, UnreadablePath>> {
     let (sender, receiver) = mpsc::channel(QUEUED_WINDOWS);
@@ -128,7 +127,7 @@ pub(super) fn read(
             stopped: false,
         };
         for (at, path) in paths.iter().enumerate() {
-            match read_path(at, path, nars.as_deref(), params, &mut filler) {
+            match read_path(at, path, nars.as_deref(), &mut filler) {
                 Ok(None) => {}
                 Ok(Some(file)) => observer.event(&PushEvent::RefusedByNix(&path.info.path, &file)),
                 Err(source) => {
@@ -147,12 +146,11 @@ fn read_path(
     at: usize,
     path: &LocalPath,
     nars: Option<&dyn NarSource>,
-    params: ChunkerParams,
     filler: &mut WindowFiller,
 ) -> Result<Option<PathBuf>, NarReadError> {
     let expected = path.info.nar_size;
     let mut len = 0;
-    let mut chunker = Chunker::new(params);
+    let mut chunker = Chunker::default();
     let mut sink = |bytes: &[u8]| {
         len += bytes.len() as u64;
         if len > expected {

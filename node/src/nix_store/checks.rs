@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
-use attic_store::chunker::{Chunker, ChunkerParams};
+use attic_store::chunker::Chunker;
 use attic_store::delta::{BaseRegion, scaled_region};
 use attic_store::{ChunkId, PathInfo, StorePath, StorePathHash};
 use parking_lot::{Condvar, Mutex};
@@ -135,7 +135,7 @@ impl CheckedPath {
                     is_repeated: false,
                 });
         };
-        let mut chunker = Chunker::new(ChunkerParams::CURRENT);
+        let mut chunker = Chunker::default();
         let numbers = self.file_map.piece_numbers();
         for piece in numbers.map_while(|number| self.file_map.read_piece(number)) {
             chunker.push(&piece, &mut record_chunk);

@@ -8,7 +8,7 @@ use attic_node_core::api::{
     PlanPath, PlanRequest, PushPlanReply, SessionGrant,
 };
 use attic_node_core::testing::TestResponse;
-use attic_store::chunker::{Chunker, ChunkerParams};
+use attic_store::chunker::Chunker;
 use attic_store::frame::FrameEncoder;
 use attic_store::{ChunkId, FileHash, NarHash, StorePathHash};
 use bytes::Bytes;
@@ -23,7 +23,7 @@ use crate::harness::{SamplePath, TestNode, until};
 /// The chunks of a NAR, in order.
 fn chunks(nar: &[u8]) -> Vec<Vec<u8>> {
     let mut chunks = Vec::new();
-    let mut chunker = Chunker::new(ChunkerParams::CURRENT);
+    let mut chunker = Chunker::default();
     chunker.push(nar, &mut |chunk: &[u8]| chunks.push(chunk.to_vec()));
     chunker.finish(&mut |chunk: &[u8]| chunks.push(chunk.to_vec()));
     chunks

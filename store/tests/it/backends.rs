@@ -16,7 +16,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use attic_store::chunker::{Chunker, ChunkerParams};
+use attic_store::chunker::Chunker;
 use attic_store::frame::FrameEncoder;
 use attic_store::nar::NarWriter;
 use attic_store::record::{PathRow, Pin};
@@ -280,7 +280,7 @@ fn derived_allowance() -> u64 {
 /// The chunks that a NAR is cut into.
 fn chunks_of(nar: &[u8]) -> Vec<Vec<u8>> {
     let mut chunks = Vec::new();
-    let mut chunker = Chunker::new(ChunkerParams::CURRENT);
+    let mut chunker = Chunker::default();
     chunker.push(nar, &mut |chunk| chunks.push(chunk.to_vec()));
     chunker.finish(&mut |chunk| chunks.push(chunk.to_vec()));
     chunks

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::record::NarTag;
-use attic_store::chunker::ChunkerParams;
+use attic_store::chunker::CHUNKER_VERSION;
 use attic_store::{Store, StoreError, StorePathHash};
 use data_encoding::HEXLOWER;
 use tokio::sync::Semaphore;
@@ -155,7 +155,7 @@ fn compare_with_cache(push: &Push, plan: &PlanRequest) -> Result<PushPlanReply, 
         store_dir: view.store_dir,
         public_key: view.public_key,
         old_public_keys: view.old_public_keys,
-        chunker_version: ChunkerParams::CURRENT as u32,
+        chunker_version: CHUNKER_VERSION.into(),
         body_max: local.config.push.body_max,
         requests_max: u32::try_from(local.config.push.uploads_max).unwrap_or(u32::MAX),
         nar_size_max: local.config.store.nar_size_max,
