@@ -14,9 +14,9 @@ use attic_p2p::ids::{ClusterId, ManifestId, NodeId};
 use attic_p2p::journal::{ENTRY_LEN_MAX, JOURNALS, JournalEntry};
 use attic_p2p::link::{PeerLink, Reachability};
 use attic_p2p::signed::Signed;
-use attic_store::bucket::pack::{BucketLocation, BuiltPack, PackContents, is_manifest};
-use attic_store::bucket::{Bucket, BucketError, BucketIndex, ListedObject, for_each_object};
-use attic_store::{ChunkId, LocatorError, PackId};
+use attic_store::bucket::pack::{BuiltPack, PackContents, is_manifest};
+use attic_store::bucket::{Bucket, BucketError, ListedObject, for_each_object};
+use attic_store::{ChunkId, ChunkLocation, ChunkLocator, LocatorError, PackId};
 use bytes::Bytes;
 use futures::future::select_all;
 use futures::stream::{self, BoxStream, StreamExt};
@@ -59,7 +59,7 @@ pub(crate) struct SharedBucket {
     /// Display name: `s3://bucket/prefix`.
     pub(crate) name: String,
     pub(crate) cluster: ClusterId,
-    pub(crate) index: BucketIndex,
+    pub(crate) index: ChunkLocator,
     pub(crate) outage: OutageLog,
     pub(crate) losses: LossTracker,
     /// The key of an entry that this node has written to its own journal. If it vanishes, the bucket has lost data.
@@ -109,11 +109,11 @@ impl SharedBucket {
         cluster: ClusterId,
         dir: &Path,
     ) -> Result<Self, LocatorError> {
-        let index = BucketIndex::open(dir).or_else(|error| {
+        let index = ChunkLocator::open(dir).or_else(|error| {
             tracing::warn!(cause = chain(&error), "rebuilding the bucket index");
             // Nothing is lost: the index is rebuilt from the bucket.
             let _ = std::fs::remove_dir_all(dir);
-            BucketIndex::open(dir)
+            ChunkLocator::open(dir)
         })?;
         let linked = Arc::new(LinkedBucket::new(remote));
         Ok(Self {
@@ -151,8 +151,8 @@ impl SharedBucket {
         blocking(move || work(&shared)).await
     }
 
-    /// The local index. Its methods block on the disk.
-    pub(crate) fn index(&self) -> &BucketIndex {
+    /// The local index. Its methods block on the disk. Entries may be stale, so the caller must verify what it reads.
+    pub(crate) fn index(&self) -> &ChunkLocator {
         &self.index
     }
 
@@ -179,7 +179,7 @@ impl SharedBucket {
     /// count as a loss until the workers find a path that needs it.
     fn forget_vanished_pack(&self, pack: PackId) {
         tracing::debug!(%pack, "a pack is not in the bucket any more");
-        self.index.forget(pack);
+        self.index.drop_pack(pack);
         self.losses.record_vanished_pack();
         self.refresh_due.notify_one();
         self.damage_found.notify_one();
@@ -245,8 +245,8 @@ impl SharedBucket {
     }
 
     /// Locates a copy of the chunk or manifest with the id `key` that is not known to be damaged. Blocks on the disk.
-    pub(crate) fn find(&self, key: &[u8; 32]) -> Result<Option<BucketLocation>, LocatorError> {
-        self.index.find(key)
+    pub(crate) fn find(&self, key: &[u8; 32]) -> Result<Option<ChunkLocation>, LocatorError> {
+        self.index.lookup(&ChunkId::from_bytes(*key))
     }
 
     /// Whether the index has the manifest, and the chunk that was last found missing, if any. Blocks on the disk.
@@ -313,7 +313,7 @@ impl SharedBucket {
         let Some(location) = found.await? else {
             return Ok(None);
         };
-        let bytes = self.read(&location.pack, location.range()).await?;
+        let bytes = self.read(&location.pack, location.frame_range()).await?;
         let bytes = bytes.filter(|bytes| is_manifest(id.as_bytes(), bytes));
         if bytes.is_none() {
             self.avoid_copy(id.as_bytes(), &location);
@@ -398,7 +398,7 @@ impl SharedBucket {
     /// Adds a pack's table of contents to the index, and lets the index save and merge its files when that is due.
     pub(crate) async fn index_pack(self: &Arc<Self>, pack: PackId, contents: PackContents) {
         let add = move |shared: &Self| {
-            shared.index.add(pack, &contents);
+            shared.index.insert_pack(pack, contents.locations(pack));
             shared.losses.record_pack_found();
             let indexed = shared.packs_indexed.fetch_add(1, Ordering::Relaxed) + 1;
             if indexed.is_multiple_of(UNSAVED_PACKS_MAX) {

@@ -28,10 +28,6 @@ pub mod memory;
 pub mod pack;
 pub mod s3;
 
-mod index;
-
-pub use index::BucketIndex;
-
 pub type BucketFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T, BucketError>> + Send + 'a>>;
 
 /// Is called with the length of each part of an object that arrives. It must be quick.

@@ -144,8 +144,6 @@ pub use signature::{PathFingerprint, PublicKey, SecretKey, Signature, TrustedKey
 pub use store_path::{StoreDir, StorePath, StorePathHash};
 pub use text_form::ParseError;
 
-#[cfg(all(feature = "backends", feature = "testing"))]
-pub use crate::locator::probe::BenchmarkLocator;
 #[cfg(feature = "backends")]
 pub use crate::{
     collect::{CollectReport, CollectionOptions},
@@ -154,7 +152,7 @@ pub use crate::{
     import::{AssembleResult, ImportedNar},
     index::{CacheTotals, FAMILY_NAR_LEN_MIN, NarRow},
     lease::Lease,
-    locator::LocatorError,
+    locator::{ChunkLocation, ChunkLocator, LocatorError},
     reader::{BLOCK_LEN, NarBlockReader, NarReader},
     store::{
         Store, cap::StorageStats, object_reader::ObjectReader, options::StoreOptions,

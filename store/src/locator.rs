@@ -26,8 +26,6 @@ mod filter;
 mod location;
 mod merge;
 mod page;
-#[cfg(feature = "testing")]
-pub(crate) mod probe; // Exposes the table to benchmarks.
 mod run;
 mod run_writer;
 mod state;
@@ -50,13 +48,14 @@ use crate::locator::state::{FlushBatch, LocatorState};
 use crate::pack_id::PackId;
 
 pub use crate::locator::error::LocatorError;
-pub(crate) use crate::locator::location::ChunkLocation;
+pub use crate::locator::location::ChunkLocation;
 
 /// The chunk location table. All methods are thread-safe.
 ///
+/// It serves the store's packs, and as the index of a bucket, where manifests are entered under their BLAKE3 too.
 /// The caller must ensure that only one process has the directory open.
 #[derive(Debug)]
-pub(crate) struct ChunkLocator {
+pub struct ChunkLocator {
     dir: PathBuf,
     /// [`maintain`](Self::maintain) writes a run once complete packs have this many entries in memory.
     /// Each takes about 110 bytes, twice that during the write.
@@ -75,7 +74,7 @@ impl ChunkLocator {
     /// Reads the filters and fences of all runs, but no pages. Deletes runs that are unfinished,
     /// damaged or were replaced by a merge before a crash. All packs in the runs count as live
     /// until [`retain_packs`](Self::retain_packs) is called.
-    pub(crate) fn open(dir: &Path) -> Result<Self, LocatorError> {
+    pub fn open(dir: &Path) -> Result<Self, LocatorError> {
         let runs = open_runs(dir)?;
         Ok(Self {
             dir: dir.to_owned(),
@@ -89,12 +88,12 @@ impl ChunkLocator {
     /// The *covered* packs, whose entries are all in the table. The caller must insert those of all other live packs.
     ///
     /// After opening, these are the packs in runs; a crash loses the in-memory entries.
-    pub(crate) fn covered_packs(&self) -> BTreeSet<PackId> {
+    pub fn covered_packs(&self) -> BTreeSet<PackId> {
         self.read().fully_indexed_packs()
     }
 
     /// Drops every known pack not in `live`, like [`drop_pack`](Self::drop_pack).
-    pub(crate) fn retain_packs(&self, live: &BTreeSet<PackId>) {
+    pub fn retain_packs(&self, live: &BTreeSet<PackId>) {
         self.write().retain_packs(live);
     }
 
@@ -102,15 +101,27 @@ impl ChunkLocator {
     ///
     /// Does nothing if the pack is complete or dropped: complete packs are immutable and ids are
     /// never reused. Never blocks on I/O; [`maintain`](Self::maintain) bounds memory use.
-    pub(crate) fn insert(&self, id: ChunkId, at: ChunkLocation) {
+    pub fn insert(&self, id: ChunkId, at: ChunkLocation) {
         self.write().insert(id, at);
     }
 
     /// Declares that all entries of a pack, perhaps none, were inserted.
     ///
     /// Until then they stay in memory and are not covered.
-    pub(crate) fn mark_pack_complete(&self, pack: PackId) {
+    pub fn mark_pack_complete(&self, pack: PackId) {
         self.write().complete_pack(pack);
+    }
+
+    /// Inserts all copies in a pack, and declares it complete.
+    pub fn insert_pack(
+        &self,
+        pack: PackId,
+        copies: impl Iterator<Item = (ChunkId, ChunkLocation)>,
+    ) {
+        for (id, at) in copies {
+            self.insert(id, at);
+        }
+        self.mark_pack_complete(pack);
     }
 
     /// Finds a live copy of a chunk.
@@ -118,7 +129,7 @@ impl ChunkLocator {
     /// **Errors**: [`LocatorError::Damaged`] or [`LocatorError::Read`] if it may be in a page that cannot be read.
     /// [`covered_packs`](Self::covered_packs) then omits the packs of that run; once they are inserted again, lookups
     /// succeed.
-    pub(crate) fn lookup(&self, id: &ChunkId) -> Result<Option<ChunkLocation>, LocatorError> {
+    pub fn lookup(&self, id: &ChunkId) -> Result<Option<ChunkLocation>, LocatorError> {
         loop {
             // `find` searches memory. On a miss, its `Err` has the runs, which are then read without the lock.
             let snapshot = match self.read().find(id) {
@@ -135,27 +146,24 @@ impl ChunkLocator {
     }
 
     /// Looks up several chunks; the results are in the order of `ids`.
-    pub(crate) fn lookup_many(
-        &self,
-        ids: &[ChunkId],
-    ) -> Result<Vec<Option<ChunkLocation>>, LocatorError> {
+    pub fn lookup_many(&self, ids: &[ChunkId]) -> Result<Vec<Option<ChunkLocation>>, LocatorError> {
         ids.iter().map(|id| self.lookup(id)).collect()
     }
 
     /// Declares a pack deleted: none of its entries is found again.
-    pub(crate) fn drop_pack(&self, pack: PackId) {
+    pub fn drop_pack(&self, pack: PackId) {
         self.write().drop_pack(pack);
     }
 
     /// Hides a bad copy from lookups until the table is reopened.
     ///
     /// Other copies remain visible. The copy need not have been inserted yet.
-    pub(crate) fn hide_copy(&self, id: &ChunkId, at: &ChunkLocation) {
+    pub fn hide_copy(&self, id: &ChunkId, at: &ChunkLocation) {
         self.write().hide_copy(*id, at);
     }
 
     /// Undoes `hide_copy` for all copies in a pack.
-    pub(crate) fn restore_copies(&self, pack: PackId) {
+    pub fn restore_copies(&self, pack: PackId) {
         self.write().restore_copies(pack);
     }
 
@@ -165,7 +173,7 @@ impl ChunkLocator {
     /// Merging 10⁷ entries takes seconds but blocks neither lookups nor inserts. To bound memory, call this once per
     /// completed pack, or periodically. Steps are serialised. A damaged run is skipped and reported by the lookups that
     /// need it. After an error, the table is as before.
-    pub(crate) fn maintain(&self) -> Result<bool, LocatorError> {
+    pub fn maintain(&self) -> Result<bool, LocatorError> {
         let _maintenance = self.lock_maintenance();
         if self.is_memory_full() {
             self.flush_memory()?;
@@ -178,7 +186,7 @@ impl ChunkLocator {
 
     /// Persists the entries of all complete packs as a run. Aborts a running merge.
     /// After an error, the entries stay in memory.
-    pub(crate) fn flush(&self) -> Result<(), LocatorError> {
+    pub fn flush(&self) -> Result<(), LocatorError> {
         self.flushing.fetch_add(1, Ordering::Relaxed);
         let _maintenance = self.lock_maintenance();
         self.flushing.fetch_sub(1, Ordering::Relaxed);
@@ -186,7 +194,7 @@ impl ChunkLocator {
     }
 
     /// Number of entries in live packs, counting every copy of a chunk.
-    pub(crate) fn len_estimate(&self) -> u64 {
+    pub fn len_estimate(&self) -> u64 {
         self.read().len()
     }
 }

@@ -25,7 +25,7 @@ use crate::pack::FooterEntry;
 use crate::record::{HEADER_LEN, ImportedManifest, PackSalt, RecordHeader, RecordKind};
 use crate::store::Store;
 use crate::store::inner::{COPIES_MAX, StoreInner};
-use crate::store::located_nar::{LocatedNar, record_end};
+use crate::store::located_nar::LocatedNar;
 
 /// Target block size in bytes.
 pub const BLOCK_LEN: usize = 1 << 20;
@@ -210,7 +210,8 @@ impl NarBlockReader {
         while let Some(entry) = entries.get(end) {
             let here = &at[end - 1];
             let next = &at[end];
-            let is_adjacent = here.pack == next.pack && record_end(here) == u64::from(next.offset);
+            let is_adjacent =
+                here.pack == next.pack && here.frame_range().end == u64::from(next.offset);
             let is_in_range = self.position + len < self.range.end;
             let longer = len + self.len_of(entry);
             if !(is_adjacent && is_in_range && longer <= len_max as u64) {
@@ -353,7 +354,7 @@ impl StoreInner {
             lost = true;
             let entries = nar.manifest.chunks().iter().zip(&nar.locations);
             entries
-                .filter(|(_, at)| at.pack == *pack && record_end(at) > len)
+                .filter(|(_, at)| at.pack == *pack && at.frame_range().end > len)
                 .for_each(|(entry, at)| self.locator.hide_copy(&entry.id, at));
         }
         if lost {

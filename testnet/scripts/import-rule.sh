@@ -61,7 +61,6 @@ only_for_tests() {
 }
 only_for_tests store/src/lib.rs seed
 only_for_tests store/src/bucket.rs conformance memory
-only_for_tests store/src/locator.rs probe
 only_for_tests p2p/src/lib.rs fuzz
 only_for_tests node/src/lib.rs fuzz testing
 only_for_tests cli/src/lib.rs fuzz

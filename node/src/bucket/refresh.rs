@@ -68,7 +68,7 @@ impl SharedBucket {
     pub(crate) async fn index_all_packs(self: &Arc<Self>) -> Result<(), ReadError> {
         let started_at = Instant::now();
         let sign_count = self.losses.sign_count();
-        let before = self.blocking(|shared| shared.index.packs()).await;
+        let before = self.blocking(|shared| shared.index.covered_packs()).await;
         let damaged = self.damaged_packs();
         let mut packs = self.list_packs().await?;
         let listed: BTreeSet<PackId> = packs.iter().map(|listed| listed.pack).collect();
@@ -164,7 +164,7 @@ impl SharedBucket {
             return self.reindex_skipping_journals(keepers).await;
         }
         let started_at = Instant::now();
-        let mut known = self.blocking(|shared| shared.index.packs()).await;
+        let mut known = self.blocking(|shared| shared.index.covered_packs()).await;
         // From this number of unread entries on, listing all packs is cheaper than reading them.
         let unread_max = SKIPPED_ENTRIES_MIN + known.len() / LISTED_PACKS_PER_ENTRY;
         for keeper in keepers {

@@ -3,9 +3,8 @@
 
 use std::ops::Range;
 
-use attic_store::PackId;
 use attic_store::bucket::BucketError;
-use attic_store::bucket::pack::BucketLocation;
+use attic_store::{ChunkLocation, PackId};
 use bytes::Bytes;
 
 use crate::bucket::SharedBucket;
@@ -14,7 +13,7 @@ impl SharedBucket {
     /// Reads the bytes of each item, unverified. Leaves out the items whose packs are gone.
     pub(crate) async fn read_all<T>(
         &self,
-        items: Vec<(T, BucketLocation)>,
+        items: Vec<(T, ChunkLocation)>,
     ) -> Result<Vec<(T, Bytes)>, BucketError> {
         let mut found = Vec::new();
         for mut run in group_into_runs(items) {
@@ -33,22 +32,22 @@ impl SharedBucket {
 pub(crate) struct ReadRun<T> {
     pub(crate) pack: PackId,
     pub(crate) range: Range<u64>,
-    pub(crate) items: Vec<(T, BucketLocation)>,
+    pub(crate) items: Vec<(T, ChunkLocation)>,
 }
 
 impl<T> ReadRun<T> {
     /// Returns the bytes of one item, given the bytes of the run's entire range.
-    pub(crate) fn slice_item(&self, bytes: &Bytes, location: &BucketLocation) -> Bytes {
-        let start = (u64::from(location.offset) - self.range.start) as usize;
-        bytes.slice(start..start + location.len as usize)
+    pub(crate) fn slice_item(&self, bytes: &Bytes, location: &ChunkLocation) -> Bytes {
+        let start = (location.frame_range().start - self.range.start) as usize;
+        bytes.slice(start..start + location.frame_len as usize)
     }
 }
 
 /// Groups neighbouring items into runs, which are ordered by their first item.
-pub(crate) fn group_into_runs<T>(items: Vec<(T, BucketLocation)>) -> Vec<ReadRun<T>> {
+pub(crate) fn group_into_runs<T>(items: Vec<(T, ChunkLocation)>) -> Vec<ReadRun<T>> {
     let mut runs: Vec<ReadRun<T>> = Vec::new();
     for (item, location) in items {
-        let range = location.range();
+        let range = location.frame_range();
         let near = runs.iter_mut().rev().take(RUNS_SEARCHED_MAX).find(|run| {
             run.pack == location.pack
                 && range.start >= run.range.end
@@ -80,11 +79,11 @@ const RUNS_SEARCHED_MAX: usize = 4;
 mod tests {
     use super::*;
 
-    fn location(pack: u8, offset: u32, len: u32) -> BucketLocation {
-        BucketLocation {
+    fn location(pack: u8, offset: u32, len: u32) -> ChunkLocation {
+        ChunkLocation {
             pack: PackId::from_bytes([pack; 16]),
             offset,
-            len,
+            frame_len: len,
             raw_len: len,
         }
     }
@@ -102,12 +101,13 @@ mod tests {
             .into_iter()
             .map(|run| (run.pack.as_bytes()[0], run.range, run.items.len()))
             .collect();
-        let far = 20 << 20;
+        // Each frame follows a header of 64 bytes.
+        let far = (20 << 20) + 64;
         let expected = [
-            (1, 100..264, 2),
-            (2, 0..10, 1),
+            (1, 164..328, 2),
+            (2, 64..74, 1),
             (1, far..far + 50, 1),
-            (1, 0..50, 1),
+            (1, 64..114, 1),
         ];
         assert_eq!(found, expected);
     }

@@ -5,9 +5,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
-use attic_store::PackId;
 use attic_store::bucket::BucketError;
-use attic_store::bucket::pack::{BucketLocation, find_damaged_records};
+use attic_store::bucket::pack::find_damaged_records;
+use attic_store::{ChunkId, ChunkLocation, PackId};
 use bytes::Bytes;
 use tokio::time::sleep;
 
@@ -29,16 +29,16 @@ pub(crate) enum VerifyRoundOutcome {
 
 impl SharedBucket {
     /// Stops using a bad copy and queues its pack for verification by a keeper.
-    pub(crate) fn avoid_copy(&self, key: &[u8; 32], location: &BucketLocation) {
+    pub(crate) fn avoid_copy(&self, key: &[u8; 32], location: &ChunkLocation) {
         // Garbage collection may have deleted the pack, which is no damage.
-        if !self.index.packs().contains(&location.pack) {
+        if !self.index.covered_packs().contains(&location.pack) {
             return;
         }
-        self.index.forget_copy(key, location);
+        self.index.hide_copy(&ChunkId::from_bytes(*key), location);
         let now = Instant::now();
         self.damage().avoided_since.insert(location.pack, now);
         if self.suspect_pack(location.pack) {
-            tracing::error!(pack = %location.pack, offset = location.offset, "unexpected bytes in the bucket");
+            tracing::error!(pack = %location.pack, offset = location.frame_range().start, "unexpected bytes in the bucket");
         }
     }
 
@@ -54,7 +54,7 @@ impl SharedBucket {
     /// Queues packs that a member has reported, except recently verified or unindexed ones. Returns `false` if the
     /// queue has no space for all of them. Blocks on the disk.
     pub(crate) fn receive_suspects(&self, mut packs: Vec<PackId>) -> bool {
-        let known = self.index.packs();
+        let known = self.index.covered_packs();
         let now = Instant::now();
         let mut damage = self.damage();
         packs.retain(|pack| known.contains(pack) && damage.verified.find(pack, now).is_none());
@@ -96,7 +96,7 @@ impl SharedBucket {
                 }
                 Some(copies) if self.damage().record_failure(pack) >= FAILURES_MAX => {
                     for (key, location) in copies {
-                        self.index.forget_copy(&key, &location);
+                        self.index.hide_copy(&key, &location);
                     }
                     self.record_damaged_pack(pack);
                 }
@@ -146,10 +146,10 @@ impl SharedBucket {
     async fn verify_pack(
         &self,
         pack: PackId,
-    ) -> Result<Option<Vec<([u8; 32], BucketLocation)>>, BucketError> {
+    ) -> Result<Option<Vec<(ChunkId, ChunkLocation)>>, BucketError> {
         let bytes = match self.remote.get(&pack.object_key(), VERIFIED_LEN_MAX).await {
             Err(BucketError::NotFound { .. }) => {
-                if self.index.packs().contains(&pack) {
+                if self.index.covered_packs().contains(&pack) {
                     self.forget_vanished_pack(pack);
                 }
                 return Ok(None);
@@ -242,7 +242,9 @@ mod tests {
             builder.add_manifest(&[number; 100]);
             let built = builder.finish();
             remote.insert_object(&built.id.object_key(), built.bytes);
-            shared.index().add(built.id, &built.contents);
+            shared
+                .index()
+                .insert_pack(built.id, built.contents.locations(built.id));
             shared.suspect_pack(built.id);
             built.id
         });

@@ -691,7 +691,11 @@ async fn a_keeper_repairs_damage_found_by_a_reader() {
     // Give the damaged pack the newest timestamp.
     let later = SystemTime::now() + Duration::from_secs(30 * 60);
     keeper.bucket.set_clock(later);
-    corrupt_object(&keeper.bucket, &object, location.offset as usize);
+    corrupt_object(
+        &keeper.bucket,
+        &object,
+        location.frame_range().start as usize,
+    );
 
     keeper.allow_collection();
     assert!(
@@ -873,7 +877,7 @@ async fn a_nar_that_begins_damaged_in_the_bucket_is_a_404() {
     corrupt_object(
         &remains.bucket,
         &object,
-        location.range().start as usize + 10,
+        location.frame_range().start as usize + 10,
     );
     let (rebuilt, _) = remains.rebuild().await;
     let response = rebuilt.member.get_nar("main", &announced).await;

@@ -3,16 +3,15 @@
 //! **Shape**: as [on disk](crate::record): a head, records that each have a header and a body, a footer that lists
 //! them, and a fixed tail that locates the footer. A manifest's body is just its encoding, and its key is its BLAKE3.
 
-use std::ops::Range;
-
 use bytes::Bytes;
 
 use crate::frame;
 use crate::hash::ChunkId;
+use crate::locator::ChunkLocation;
 use crate::pack::scan::{decode_footer, locate_footer};
 use crate::pack::{self, FooterEntry, TAIL_LEN};
 use crate::pack_id::PackId;
-use crate::record::{HEADER_LEN, PackSalt, RecordHeader, RecordKind};
+use crate::record::{PackSalt, RecordHeader, RecordKind};
 
 /// Content size in bytes at which a pack is full, on a fast link.
 pub const PACK_LEN_TARGET: usize = 16 << 20;
@@ -34,25 +33,6 @@ impl PackId {
     pub fn from_object_key(key: &str) -> Option<Self> {
         let id: Self = key.rsplit_once('/')?.1.parse().ok()?;
         (id.object_key() == key).then_some(id)
-    }
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct BucketLocation {
-    pub pack: PackId,
-    /// Byte offset in the pack.
-    pub offset: u32,
-    /// Length in bytes of the chunk's frame or the manifest's encoding.
-    pub len: u32,
-    /// For a chunk, the uncompressed length in bytes.
-    pub raw_len: u32,
-}
-
-impl BucketLocation {
-    /// The byte range within the pack object.
-    pub fn range(&self) -> Range<u64> {
-        let start = u64::from(self.offset);
-        start..start + u64::from(self.len)
     }
 }
 
@@ -83,6 +63,13 @@ impl PackContents {
     /// Ids of its chunks, and of its manifests.
     pub fn keys(&self) -> impl Iterator<Item = &[u8; 32]> {
         self.entries.iter().map(|entry| &entry.key)
+    }
+
+    /// The key and location of each record, for a [`ChunkLocator`](crate::ChunkLocator).
+    pub fn locations(&self, pack: PackId) -> impl Iterator<Item = (ChunkId, ChunkLocation)> {
+        self.entries
+            .iter()
+            .map(move |entry| (ChunkId::from_bytes(entry.key), entry.location(pack)))
     }
 }
 
@@ -185,39 +172,24 @@ pub fn read_pack_end(len: u64, end: &[u8]) -> FooterParseResult {
 /// The number of bytes at the end of a pack that nearly always contain all of its footer.
 pub const PACK_END_LEN: u64 = 32 << 10;
 
-pub(super) fn locations(
-    pack: PackId,
-    contents: &PackContents,
-) -> impl Iterator<Item = ([u8; 32], BucketLocation)> {
-    contents.entries.iter().map(move |entry| {
-        let location = BucketLocation {
-            pack,
-            offset: entry.offset + HEADER_LEN as u32,
-            len: entry.body_len,
-            raw_len: entry.raw_len,
-        };
-        (entry.key, location)
-    })
-}
-
 /// Decompresses a whole pack and returns the records that do not match their keys. `None` if the object is not a pack.
-pub fn find_damaged_records(pack: PackId, bytes: &[u8]) -> Option<Vec<([u8; 32], BucketLocation)>> {
+pub fn find_damaged_records(pack: PackId, bytes: &[u8]) -> Option<Vec<(ChunkId, ChunkLocation)>> {
     let FooterParseResult::Complete(contents) = read_pack_end(bytes.len() as u64, bytes) else {
         return None;
     };
-    let kinds = contents.entries.iter().map(|entry| entry.kind);
-    let is_damaged = |(kind, (key, location)): &(RecordKind, ([u8; 32], BucketLocation))| {
-        let range = location.range();
+    let mut damaged = Vec::new();
+    for (entry, (id, at)) in contents.entries.iter().zip(contents.locations(pack)) {
+        let range = at.frame_range();
         let body = bytes.get(range.start as usize..range.end as usize);
-        !body.is_some_and(|body| match kind {
-            RecordKind::Chunk => {
-                is_frame_of_chunk(&ChunkId::from_bytes(*key), location.raw_len, body)
-            }
-            _ => is_manifest(key, body),
-        })
-    };
-    let copies = kinds.zip(locations(pack, &contents)).filter(is_damaged);
-    Some(copies.map(|(_, copy)| copy).collect())
+        let is_intact = body.is_some_and(|body| match entry.kind {
+            RecordKind::Chunk => is_frame_of_chunk(&id, at.raw_len, body),
+            _ => is_manifest(&entry.key, body),
+        });
+        if !is_intact {
+            damaged.push((id, at));
+        }
+    }
+    Some(damaged)
 }
 
 /// Whether bytes read from a bucket are the encoded manifest of this key.
@@ -233,7 +205,10 @@ pub fn is_frame_of_chunk(id: &ChunkId, raw_len: u32, bytes: &[u8]) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
     use super::*;
+    use crate::locator::ChunkLocator;
 
     fn built() -> (BuiltPack, ChunkId, Vec<u8>) {
         let mut builder = PackBuilder::new([7; 24]);
@@ -252,12 +227,12 @@ mod tests {
         let FooterParseResult::Complete(contents) = read_pack_end(len, &pack.bytes) else {
             panic!("a whole pack");
         };
-        let found: Vec<_> = locations(pack.id, &contents).collect();
+        let found: Vec<_> = contents.locations(pack.id).collect();
         let manifest = blake3::hash(b"a manifest");
-        assert_eq!(found[0].0, *id.as_bytes());
-        assert_eq!(found[1].0, *manifest.as_bytes());
-        let at = |location: &BucketLocation| {
-            &pack.bytes[location.range().start as usize..location.range().end as usize]
+        assert_eq!(found[0].0, id);
+        assert_eq!(found[1].0.as_bytes(), manifest.as_bytes());
+        let at = |location: &ChunkLocation| {
+            &pack.bytes[location.frame_range().start as usize..location.frame_range().end as usize]
         };
         assert_eq!(at(&found[0].1), frame);
         assert_eq!(at(&found[1].1), b"a manifest");
@@ -313,5 +288,34 @@ mod tests {
         assert_eq!(PackId::from_object_key(&key), Some(id));
         assert_eq!(PackId::from_object_key(&key.replacen("ab", "ac", 1)), None);
         assert_eq!(PackId::from_object_key("pack/ab/x"), None);
+    }
+
+    #[test]
+    fn indexed_records_survive_reopening() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut builder = PackBuilder::new([1; 24]);
+        builder.add_manifest(b"one");
+        let pack = builder.finish();
+        let key = ChunkId::of(b"one");
+        let index = ChunkLocator::open(&dir.path().join("index")).unwrap();
+        assert_eq!(index.lookup(&key).unwrap(), None);
+        index.insert_pack(pack.id, pack.contents.locations(pack.id));
+        index.flush().unwrap();
+        drop(index);
+        let index = ChunkLocator::open(&dir.path().join("index")).unwrap();
+        assert_eq!(index.covered_packs(), BTreeSet::from([pack.id]));
+        let location = index.lookup(&key).unwrap().unwrap();
+        let range = location.frame_range();
+        assert_eq!(
+            &pack.bytes[range.start as usize..range.end as usize],
+            b"one"
+        );
+        index.hide_copy(&key, &location);
+        assert_eq!(index.lookup(&key).unwrap(), None);
+        index.restore_copies(pack.id);
+        assert_eq!(index.lookup(&key).unwrap(), Some(location));
+        index.drop_pack(pack.id);
+        assert_eq!(index.lookup(&key).unwrap(), None);
+        assert!(index.covered_packs().is_empty());
     }
 }

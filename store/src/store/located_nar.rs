@@ -8,7 +8,6 @@ use crate::locator::ChunkLocation;
 use crate::lock::Mutex;
 use crate::manifest::Manifest;
 use crate::pack_id::PackId;
-use crate::record::HEADER_LEN;
 
 pub(crate) struct LocatedNar {
     pub(crate) manifest: Manifest,
@@ -22,7 +21,7 @@ impl LocatedNar {
         let mut packs = BTreeMap::new();
         for at in &locations {
             let end: &mut u64 = packs.entry(at.pack).or_default();
-            *end = record_end(at).max(*end);
+            *end = at.frame_range().end.max(*end);
         }
         Self {
             manifest,
@@ -73,11 +72,6 @@ impl LocatedNarCache {
     pub(crate) fn clear(&self) {
         self.nars.lock().clear();
     }
-}
-
-/// The end offset of a chunk's record in its pack.
-pub(crate) fn record_end(at: &ChunkLocation) -> u64 {
-    u64::from(at.offset) + HEADER_LEN as u64 + u64::from(at.frame_len)
 }
 
 /// A cached chunk takes 76 bytes, so this is 20 MB.

@@ -95,11 +95,11 @@ pub(super) fn index_chunks(
     pack: PackId,
     contents: &PackRecordList,
 ) -> Result<()> {
-    for entry in contents.of_kind(RecordKind::Chunk) {
-        let id = ChunkId::from_bytes(entry.key);
-        locator.insert(id, entry.location(pack));
-    }
-    locator.mark_pack_complete(pack);
+    let chunks = contents.of_kind(RecordKind::Chunk);
+    locator.insert_pack(
+        pack,
+        chunks.map(|entry| (ChunkId::from_bytes(entry.key), entry.location(pack))),
+    );
     // This moves entries to disk, which bounds memory. A full disk must not keep the store from opening.
     if let Err(error) = locator.maintain() {
         tracing::warn!(%error, "chunk locator table not written; it is tried again");

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Instant;
 
-use attic_store::BenchmarkLocator;
+use attic_store::{ChunkId, ChunkLocation, ChunkLocator, PackId};
 use serde::{Deserialize, Serialize};
 
 use super::{ResultRow, mib, progress};
@@ -60,17 +60,24 @@ fn run_child(step: &str, dir: &Path) -> String {
 ///
 /// Panics when the disk fails.
 pub fn fill(dir: &Path) {
-    let table = BenchmarkLocator::open(dir).expect("open");
+    let table = ChunkLocator::open(dir).expect("open");
     for pack in 0..CHUNKS / CHUNKS_PER_PACK {
         let chunks = pack * CHUNKS_PER_PACK..(pack + 1) * CHUNKS_PER_PACK;
-        let entries = chunks.enumerate().map(|(index, chunk)| {
-            let offset = u32::try_from(index << 17).expect("a pack is short");
-            (id(chunk), [offset, 1 << 17, 1 << 16])
+        let pack = PackId::from_bytes(u128::from(pack).to_be_bytes());
+        let copies = chunks.enumerate().map(|(index, chunk)| {
+            let at = ChunkLocation {
+                pack,
+                offset: u32::try_from(index << 17).expect("a pack is short"),
+                raw_len: 1 << 17,
+                frame_len: 1 << 16,
+            };
+            (id(chunk), at)
         });
-        let name = u128::from(pack).to_be_bytes();
-        table.insert_pack(name, entries).expect("insert");
+        table.insert_pack(pack, copies);
+        table.maintain().expect("maintain");
     }
-    table.finish_maintenance().expect("settle");
+    table.flush().expect("flush");
+    while table.maintain().expect("maintain") {}
 }
 
 /// Reads the table in `dir` and gives its figures as JSON: the second half of the measurement.
@@ -78,12 +85,12 @@ pub fn fill(dir: &Path) {
 /// Panics when the disk fails, or when a chunk is not found.
 pub fn read(dir: &Path) -> String {
     let started = Instant::now();
-    let table = BenchmarkLocator::open(dir).expect("open");
+    let table = ChunkLocator::open(dir).expect("open");
     let open_seconds = started.elapsed().as_secs_f64();
     let mut seed = TestRng::new(7);
     let started = Instant::now();
     for _ in 0..LOOKUPS {
-        let found = table.lookup(id(seed.below(CHUNKS))).expect("look up");
+        let found = table.lookup(&id(seed.below(CHUNKS))).expect("look up");
         assert!(found.is_some(), "a chunk is lost");
     }
     let lookups_per_second = LOOKUPS as f64 / started.elapsed().as_secs_f64();
@@ -97,7 +104,7 @@ pub fn read(dir: &Path) -> String {
 }
 
 /// A deterministic pseudo-random id.
-fn id(chunk: u64) -> [u8; 32] {
+fn id(chunk: u64) -> ChunkId {
     let bytes = TestRng::new(chunk.wrapping_mul(0x9e37_79b9)).bytes(32);
-    bytes.try_into().expect("32 bytes")
+    ChunkId::from_bytes(bytes.try_into().expect("32 bytes"))
 }

@@ -53,7 +53,7 @@ async fn the_last_packs_of_a_former_keeper_are_found() {
     let member = world.start().await;
     let last = world.push();
     member.index_new_packs(&[], drop).await.unwrap();
-    assert!(member.index.packs().contains(&last));
+    assert!(member.index.covered_packs().contains(&last));
 }
 
 #[tokio::test]
@@ -82,7 +82,7 @@ async fn a_start_after_a_crash_reads_few_packs_again() {
     }
     drop(member);
     let restarted = world.start().await;
-    assert_eq!(restarted.index.packs().len(), 100);
+    assert_eq!(restarted.index.covered_packs().len(), 100);
     assert!(restarted.remote.counters().get.requests < UNSAVED_PACKS_MAX);
 }
 
@@ -115,7 +115,7 @@ async fn a_member_notices_an_emptied_bucket_even_after_new_pushes() {
         }
         assert!(world.finds(&member, new).await);
         assert!(member.losses.is_suspected() && member.losses.is_index_current());
-        assert!(!member.index.packs().contains(&old));
+        assert!(!member.index.covered_packs().contains(&old));
     }
 }
 
@@ -157,7 +157,7 @@ impl BucketFixture {
             .index_new_packs(&[self.keeper.node_id()], drop)
             .await
             .unwrap();
-        member.index.packs().contains(&pack)
+        member.index.covered_packs().contains(&pack)
     }
 
     fn push(&mut self) -> PackId {

@@ -14,7 +14,7 @@ use attic_p2p::provider::LocalCopy;
 use attic_p2p::wire::{
     ChunkRange, ChunkedNarId, HeldSections, NarLayout, RequestPriority, SectionSet,
 };
-use attic_store::bucket::pack::BucketLocation;
+use attic_store::ChunkLocation;
 use attic_store::manifest::{Manifest, ManifestEntry};
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -51,7 +51,7 @@ struct LocatedNar {
     manifest: Manifest,
     have: HeldSections,
     /// Where each chunk of the manifest is in the bucket; `None` for a missing one.
-    locations: Vec<Option<BucketLocation>>,
+    locations: Vec<Option<ChunkLocation>>,
     at: Instant,
 }
 
@@ -271,7 +271,7 @@ impl BucketChunkSource {
 /// Returns the sections all of whose chunks were located. `None` if the manifest cannot be divided into sections.
 fn available_sections(
     manifest: &Manifest,
-    locations: &[Option<BucketLocation>],
+    locations: &[Option<ChunkLocation>],
 ) -> Option<HeldSections> {
     if locations.iter().all(Option::is_some) {
         return Some(HeldSections::Complete);

@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use attic_p2p::ids::RecordId;
 use attic_store::bucket::BucketError;
-use attic_store::bucket::pack::{BucketLocation, BuiltPack, PackBuilder, is_frame_of_chunk};
+use attic_store::bucket::pack::{BuiltPack, PackBuilder, is_frame_of_chunk};
 use attic_store::manifest::{Manifest, ManifestEntry};
-use attic_store::{PackId, Store, StoreError};
+use attic_store::{ChunkLocation, PackId, Store, StoreError};
 use tokio::task::JoinSet;
 
 use crate::bucket::SharedBucket;
@@ -136,7 +136,7 @@ impl PackUploader {
             }
             // Another release may have compressed the chunk differently, and only the manifest's frame will do.
             let location = bucket.find(entry.id.as_bytes())?;
-            let location = location.filter(|location| location.len == entry.frame_len);
+            let location = location.filter(|location| location.frame_len == entry.frame_len);
             if let Some(location) = location.filter(|location| !excluded.contains(&location.pack)) {
                 return Ok(ChunkUploadSource::InPack(location.pack));
             }
@@ -213,7 +213,7 @@ enum ChunkUploadSource {
     /// The chunk has to be uploaded, and this is its zstd frame.
     New(bytes::Bytes),
     /// The local store has no intact copy. The location, if there is one, is in an excluded pack.
-    Missing(Option<BucketLocation>),
+    Missing(Option<ChunkLocation>),
 }
 
 /// Verifies a chunk's frame. A pack with a wrong chunk would spoil every path that relies on it.

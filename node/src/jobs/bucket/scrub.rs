@@ -160,7 +160,7 @@ impl ScrubSchedule {
             let keepers = [context.connected_keepers(), vec![context.me]].concat();
             bucket
                 .index()
-                .packs()
+                .covered_packs()
                 .into_iter()
                 .filter(|pack| is_due(pack, period, since, now))
                 .filter(|pack| rank(pack.as_bytes(), keepers.clone())[0] == context.me)

@@ -451,7 +451,7 @@ fn bucket_state(services: &Services) -> Option<BucketView> {
             .last_error
             .or_else(|| bucket_key_fault(&services.local.config)),
         failing_since: health.failing_since.map(seconds),
-        objects: shared.map_or(0, |shared| shared.index().len()),
+        objects: shared.map_or(0, |shared| shared.index().len_estimate()),
         damaged: shared.map_or(0, |shared| shared.damaged_count() as u64),
         waiting: cluster.map_or(0, |cluster| cluster.context.view.count_not_durable()) + missing,
         waiting_for_member: cut_off
