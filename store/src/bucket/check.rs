@@ -9,20 +9,18 @@ use std::fmt;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use tokio::task::JoinSet;
+use futures::future::join_all;
 
 use super::{Bucket, BucketError, retry_under_new_key};
 use crate::clock_offset::ClockOffset;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConsistencyReport {
-    /// The common prefix of the check's keys.
-    pub folder: String,
     /// One result per guarantee, in the order of [`ConsistencyGuarantee::ALL`].
     pub steps: Vec<GuaranteeResult>,
     /// The failed write that ended the check, if any.
     pub write_error: Option<BucketError>,
-    /// The cleanup error, if any. Objects may then remain in the folder.
+    /// The cleanup error, if any. Objects may then remain under `check/`.
     pub cleanup_error: Option<String>,
     /// Whether old versions are kept, so that a deletion frees no space.
     pub keeps_versions: bool,
@@ -150,7 +148,6 @@ pub async fn check(clients: &[Arc<dyn Bucket>], rounds: u32) -> ConsistencyRepor
     }
     ConsistencyReport {
         steps: findings.0.into(),
-        folder,
         write_error,
         cleanup_error: cleanup_error.map(|error| error.to_string()),
         keeps_versions: clients.iter().any(|client| client.health().keeps_versions),
@@ -272,19 +269,15 @@ async fn check_key(
     } else {
         (DeleteThenGet, DeleteThenHead, DeleteThenList)
     };
-    let checks = clients.iter().map(|client| {
-        let client = Arc::clone(client);
-        let key = key.to_owned();
-        let folder = format!("{folder}/");
-        async move {
-            (
-                check_get(client.as_ref(), &key, is_there).await,
-                check_head(client.as_ref(), &key, is_there).await,
-                check_list(client.as_ref(), &folder, &key, is_there).await,
-            )
-        }
+    let prefix = &format!("{folder}/");
+    let checks = clients.iter().map(|client| async move {
+        (
+            check_get(client.as_ref(), key, is_there).await,
+            check_head(client.as_ref(), key, is_there).await,
+            check_list(client.as_ref(), prefix, key, is_there).await,
+        )
     });
-    for (by_get, by_head, by_list) in run_concurrently(checks).await {
+    for (by_get, by_head, by_list) in join_all(checks).await {
         findings.add(get, by_get);
         findings.add(head, by_head);
         findings.add(list, by_list);
@@ -345,12 +338,9 @@ async fn check_paging(
     failed: &BTreeSet<String>,
     findings: &mut GuaranteeResultCollector,
 ) {
-    let listings = clients.iter().map(|client| {
-        let client = Arc::clone(client);
-        let folder = format!("{folder}/");
-        async move { keys(client.as_ref(), &folder).await }
-    });
-    for listing in run_concurrently(listings).await {
+    let prefix = format!("{folder}/");
+    let listings = clients.iter().map(|client| keys(client.as_ref(), &prefix));
+    for listing in join_all(listings).await {
         let finding = match listing {
             // A single page says nothing about paging.
             Ok((_, pages)) if pages < 2 => continue,
@@ -384,19 +374,6 @@ async fn delete_folder(client: &dyn Bucket, folder: &str) -> Result<(), BucketEr
         client.delete(&key).await?;
     }
     Ok(())
-}
-
-/// Runs `futures` concurrently and returns the results in input order.
-async fn run_concurrently<T: Send + 'static>(
-    futures: impl Iterator<Item = impl Future<Output = T> + Send + 'static>,
-) -> Vec<T> {
-    let mut tasks = JoinSet::new();
-    for (number, future) in futures.enumerate() {
-        tasks.spawn(async move { (number, future.await) });
-    }
-    let mut results = tasks.join_all().await;
-    results.sort_by_key(|(number, _)| *number);
-    results.into_iter().map(|(_, result)| result).collect()
 }
 
 /// The key followed by all 256 byte values, so each object's body is unique.
