@@ -42,7 +42,7 @@ use families::{DeltaBaseScanState, FamilyTable};
 use halt::{flush_or_halt, halt};
 use panics::catch_panic;
 use reserve::IndexDiskReserve;
-use seal::{IndexChecksumStatus, IndexSealGuard};
+use seal::IndexSealGuard;
 pub use summary::CacheTotals;
 use summary::{CacheSummary, CacheSummaryTable, PathWithFileSize};
 
@@ -160,16 +160,11 @@ impl StoreIndex {
     /// **Errors**: [`StoreError::IndexDamaged`], [`StoreError::IndexRow`] or [`StoreError::Index`];
     /// unless it [is in use](is_in_use), the caller may delete `dir` and rebuild.
     pub(crate) fn open(dir: &Path, reserve: u64) -> Result<Self> {
-        let seal = IndexSealGuard::read(dir);
-        let seal_status = IndexSealGuard::check_and_remove(dir);
-        if seal_status == IndexChecksumStatus::Changed {
-            let why = "its files changed since they were closed";
-            return Err(StoreError::IndexDamaged(why.to_owned()));
-        }
+        let seal = IndexSealGuard::take(dir)?;
         catch_panic(|| {
             let index = Self::open_files(dir, reserve, seal)?;
             // Without a seal, as after a crash, every row is checked.
-            if seal_status == IndexChecksumStatus::Absent {
+            if seal.is_none() {
                 index.read_all()?;
             }
             index.rebuild_paths_by_nar()?;

@@ -12,17 +12,11 @@ use std::time::{Duration, Instant};
 
 use twox_hash::XxHash3_64;
 
+use crate::error::{Result, StoreError};
+
 /// Seals an index on drop. Must be dropped after the last database handle.
 pub(super) struct IndexSealGuard {
     dir: PathBuf,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum IndexChecksumStatus {
-    Intact,
-    Changed,
-    /// No seal: the index is new, or the last process was killed.
-    Absent,
 }
 
 impl IndexSealGuard {
@@ -34,18 +28,16 @@ impl IndexSealGuard {
         }
     }
 
-    /// Verifies and removes the seal of the index in `dir`. Reads all its files.
-    pub(super) fn check_and_remove(dir: &Path) -> IndexChecksumStatus {
-        let written = Self::read(dir);
+    /// Verifies, removes and returns the seal of the index in `dir`. Reads all its files. `None` if the index is new,
+    /// or the last process was killed.
+    pub(super) fn take(dir: &Path) -> Result<Option<[u8; 8]>> {
+        let seal = Self::read(dir);
         let _ = fs::remove_file(dir.join(FILE));
-        let Some(written) = written else {
-            return IndexChecksumStatus::Absent;
-        };
-        if digest(dir).is_ok_and(|digest| digest == written) {
-            IndexChecksumStatus::Intact
-        } else {
-            IndexChecksumStatus::Changed
+        if seal.is_some() && digest(dir).ok() != seal {
+            let why = "its files changed since they were closed";
+            return Err(StoreError::IndexDamaged(why.to_owned()));
         }
+        Ok(seal)
     }
 
     /// Reads the seal. Returns `None` if it is missing, or empty as after a power cut.
