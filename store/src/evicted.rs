@@ -10,9 +10,11 @@
 //! fsync, so a machine crash may lose the newest entries. A forgotten path is treated as never stored. A crash may also
 //! bring back the entry of a path that was uploaded again, which matters only once that path is missing again.
 
-use std::collections::{BTreeMap, VecDeque};
 use std::fs;
+use std::hash::RandomState;
 use std::path::Path;
+
+use hashlink::LinkedHashMap;
 
 use crate::atomic_file::{self, DEFAULT_MODE};
 use crate::cache_name::CacheName;
@@ -21,18 +23,11 @@ use crate::store_path::StorePathHash;
 
 #[derive(Debug, Default)]
 pub(crate) struct RecentEvictions {
-    state: Mutex<EvictionTimes>,
+    /// Eviction times in seconds since 1970, oldest first. Clients choose the keys, so this needs the standard hasher.
+    times: Mutex<LinkedHashMap<CachePathKey, u64, RandomState>>,
 }
 
 type CachePathKey = (CacheName, StorePathHash);
-
-#[derive(Debug, Default)]
-struct EvictionTimes {
-    /// Eviction times, in seconds since 1970.
-    at: BTreeMap<CachePathKey, u64>,
-    /// All evictions, oldest first. Unlike `at`, includes paths republished since.
-    order: VecDeque<(u64, CachePathKey)>,
-}
 
 impl RecentEvictions {
     /// Loads the file written by [`save`](Self::save). Empty if the file is unreadable.
@@ -49,11 +44,10 @@ impl RecentEvictions {
 
     /// Replaces the saved file. Best effort: errors are only logged. Must not be called concurrently.
     pub(crate) fn save(&self, dir: &Path) {
-        let state = self.state.lock();
-        let is_current = |(at, key): &&(u64, CachePathKey)| state.at.get(key) == Some(at);
-        let rows: Vec<_> = state.order.iter().filter(is_current).collect();
+        let times = self.times.lock();
+        let rows: Vec<_> = times.iter().map(|(key, at)| (at, key)).collect();
         let bytes = postcard::to_stdvec(&rows).expect("plain data always encodes");
-        drop(state);
+        drop(times);
         let file = dir.join(FILE);
         if let Err(error) = atomic_file::replace_unsynced(&file, bytes, DEFAULT_MODE) {
             tracing::warn!(%error, file = %file.display(), "cannot save the list of evicted paths");
@@ -66,43 +60,28 @@ impl RecentEvictions {
         hashes: impl IntoIterator<Item = StorePathHash>,
         now: u64,
     ) {
-        let mut state = self.state.lock();
+        let mut times = self.times.lock();
         for hash in hashes {
-            let key = (cache.clone(), hash);
-            if state.at.insert(key.clone(), now) != Some(now) {
-                state.order.push_back((now, key));
-                state.trim(now);
-            }
+            times.insert((cache.clone(), hash), now);
+        }
+        while let Some((_, &at)) = times.front()
+            && (times.len() > EVICTED_MAX || !is_recent(at, now))
+        {
+            times.pop_front();
         }
     }
 
     pub(crate) fn contains(&self, cache: &CacheName, hash: &StorePathHash, now: u64) -> bool {
-        let at = self.state.lock().at.get(&(cache.clone(), *hash)).copied();
+        let at = self.times.lock().get(&(cache.clone(), *hash)).copied();
         at.is_some_and(|at| is_recent(at, now))
     }
 
     pub(crate) fn forget(&self, cache: &CacheName, hash: &StorePathHash) {
-        self.state.lock().at.remove(&(cache.clone(), *hash));
+        self.times.lock().remove(&(cache.clone(), *hash));
     }
 
     pub(crate) fn forget_cache(&self, cache: &CacheName) {
-        let mut state = self.state.lock();
-        state.at.retain(|(name, _), _| name != cache);
-        state.order.retain(|(_, (name, _))| name != cache);
-    }
-}
-
-impl EvictionTimes {
-    /// Drops expired and excess entries.
-    fn trim(&mut self, now: u64) {
-        while let Some((at, key)) = self.order.front()
-            && (self.order.len() > EVICTED_MAX || !is_recent(*at, now))
-        {
-            if self.at.get(key) == Some(at) {
-                self.at.remove(key);
-            }
-            self.order.pop_front();
-        }
+        self.times.lock().retain(|(name, _), _| name != cache);
     }
 }
 
@@ -164,11 +143,7 @@ mod tests {
         evicted.record(main, [hash(many), hash(many + 1)], 1000);
         assert!(!evicted.contains(main, &hash(1), 1000));
         assert!(evicted.contains(main, &hash(2), 1000));
-        let state = evicted.state.lock();
-        assert_eq!(
-            (state.at.len(), state.order.len()),
-            (EVICTED_MAX, EVICTED_MAX)
-        );
+        assert_eq!(evicted.times.lock().len(), EVICTED_MAX);
     }
 
     #[test]
@@ -188,6 +163,6 @@ mod tests {
     fn damaged_file_loads_as_empty() {
         let dir = tempfile::tempdir().expect("a folder");
         fs::write(dir.path().join(FILE), [0xff; 40]).expect("write");
-        assert!(RecentEvictions::load(dir.path()).state.lock().at.is_empty());
+        assert!(RecentEvictions::load(dir.path()).times.lock().is_empty());
     }
 }
