@@ -143,8 +143,6 @@ pub enum BucketOp {
 }
 
 impl BucketOp {
-    pub const ALL: [BucketOp; 5] = [Self::Put, Self::Get, Self::Head, Self::List, Self::Delete];
-
     fn is_write(self) -> bool {
         matches!(self, Self::Put | Self::Delete)
     }
@@ -183,16 +181,6 @@ pub struct BucketCounters {
 }
 
 impl BucketCounters {
-    pub fn for_operation(&self, operation: BucketOp) -> &OperationCounters {
-        match operation {
-            BucketOp::Put => &self.put,
-            BucketOp::Get => &self.get,
-            BucketOp::Head => &self.head,
-            BucketOp::List => &self.list,
-            BucketOp::Delete => &self.delete,
-        }
-    }
-
     pub(crate) fn for_operation_mut(&mut self, operation: BucketOp) -> &mut OperationCounters {
         match operation {
             BucketOp::Put => &mut self.put,

@@ -397,8 +397,7 @@ async fn a_cluster_is_rebuilt_from_its_bucket_alone() {
         fetch(&rebuilt.member, announced).await.unwrap();
     }
     // The recovered records are already durable, so nothing is rewritten.
-    let counters =
-        |keeper: &TestKeeper| keeper.bucket.counters().for_operation(BucketOp::Put).bytes;
+    let counters = |keeper: &TestKeeper| keeper.bucket.counters().put.bytes;
     assert!(counters(&rebuilt) < 100_000, "{}", counters(&rebuilt));
 }
 
@@ -963,7 +962,7 @@ async fn nodes_share_the_reading_of_the_bucket() {
         });
     }
     let others: Vec<TestKeeper> = fetching.join_all().await;
-    let read = |keeper: &TestKeeper| keeper.bucket.counters().for_operation(BucketOp::Get).bytes;
+    let read = |keeper: &TestKeeper| keeper.bucket.counters().get.bytes;
     let all: u64 = others.iter().map(read).sum();
     let ratio = all as f64 / stored as f64;
     // The exact share depends on timing, so the simulator checks it.

@@ -7,9 +7,9 @@ use attic_p2p::ids::{ClusterId, RecordId};
 use attic_p2p::journal::{JournalEntry, PackReference, entry_key};
 use attic_p2p::signed::Signed;
 use attic_store::PackId;
+use attic_store::bucket::Bucket;
 use attic_store::bucket::memory::{InjectedFault, MemoryBucket};
 use attic_store::bucket::pack::PackBuilder;
-use attic_store::bucket::{Bucket, BucketOp};
 use bytes::Bytes;
 use tempfile::TempDir;
 
@@ -199,10 +199,16 @@ impl BucketFixture {
 
 fn requests(member: &SharedBucket) -> u64 {
     let counters = member.remote.counters();
-    BucketOp::ALL
-        .iter()
-        .map(|operation| counters.for_operation(*operation).requests)
-        .sum()
+    [
+        counters.put,
+        counters.get,
+        counters.head,
+        counters.list,
+        counters.delete,
+    ]
+    .iter()
+    .map(|operation| operation.requests)
+    .sum()
 }
 
 const CLUSTER: ClusterId = ClusterId::from_bytes([1; 16]);

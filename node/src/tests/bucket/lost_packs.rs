@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use attic_store::bucket::Bucket;
 use attic_store::bucket::memory::MemoryBucket;
-use attic_store::bucket::{Bucket, BucketOp};
 use attic_store::{PackId, StorePathHash};
 use serde_json::json;
 
@@ -185,11 +185,7 @@ async fn paths_are_confirmed_with_two_requests_for_each_pack() {
     }
     let requests = || {
         let counters = keeper.bucket.counters();
-        let kinds = [BucketOp::Head, BucketOp::Get, BucketOp::List];
-        kinds
-            .map(|kind| counters.for_operation(kind).requests)
-            .iter()
-            .sum::<u64>()
+        counters.head.requests + counters.get.requests + counters.list.requests
     };
     let before = requests();
     assert_eq!(keeper.count_in_bucket(&paths).await, 100);

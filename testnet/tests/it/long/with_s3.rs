@@ -12,9 +12,9 @@ use attic_p2p::ids::ClusterId;
 use attic_p2p::journal::{JOURNALS, JournalEntry, parse_entry_key};
 use attic_p2p::signed::Signed;
 use attic_store::PackId;
+use attic_store::bucket::Bucket;
 use attic_store::bucket::pack::{FooterParseResult, PACKS, read_pack_end};
 use attic_store::bucket::s3::S3Bucket;
-use attic_store::bucket::{Bucket, BucketOp};
 use bytes::Bytes;
 use data_encoding::BASE64;
 use testnet::cluster::ONE_COPY;
@@ -394,7 +394,7 @@ fn a_member_reads_from_the_bucket_when_no_node_has_a_path() {
     assert!(!status.writes);
     assert_eq!(status.requests.put, 0);
     let client = access.client();
-    assert_eq!(client.counters().for_operation(BucketOp::Put).requests, 0);
+    assert_eq!(client.counters().put.requests, 0);
 }
 
 /// The lookup order is local, peers, bucket, upstreams. Each source here also has the paths
