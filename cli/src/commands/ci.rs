@@ -10,7 +10,6 @@ use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::chain;
 use crate::nix::built::SEARCH_INTERVAL;
-use crate::sending::new_observer;
 use crate::signals::StopSignals;
 use crate::ui::Ui;
 use crate::unattended::job::dir::JobDir;
@@ -42,11 +41,8 @@ async fn push(ui: &Ui, dir: &JobDir) -> Result<()> {
     let Some(job) = dir.job()? else {
         return Ok(());
     };
-    let context = job.context(ui);
-    let args = job.send_args();
-    // The observer prints text and not JSON, and reports each failure as it happens.
-    let observer = new_observer(ui, false, false);
-    let mut pusher = job.batch_pusher(&context, &args, observer)?;
+    // Each failure is reported as it happens.
+    let mut pusher = job.batch_pusher(ui, false)?;
     // The run holds the job's queue, and the mark is the state of Nix's database when the job started.
     let run = job.run();
     let unhooked = job.mark.map(|start| MissedBuildFinder {
@@ -60,7 +56,7 @@ async fn push(ui: &Ui, dir: &JobDir) -> Result<()> {
         }
     };
     // The search also runs before each push. If Nix deleted a pushed build before any search, it would count as lost.
-    let pushing = push_forever(&context, &run.queue, &mut pusher, &search);
+    let pushing = push_forever(&run.queue, &mut pusher, &search);
     let searching = async {
         loop {
             sleep(SEARCH_INTERVAL).await;

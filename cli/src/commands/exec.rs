@@ -30,8 +30,13 @@ mod child;
 pub(super) async fn run(context: &Context, args: &ExecArgs) -> Result<()> {
     let ui = &context.ui;
     let observer = new_observer(ui, false, true);
-    let mut pusher =
-        BatchPusher::new(context, &args.cache, &args.send, PushTrigger::Job, observer)?;
+    let mut pusher = BatchPusher::new(
+        context,
+        &args.cache,
+        args.send.clone(),
+        PushTrigger::Job,
+        observer,
+    )?;
     let store = pusher.evaluator.store.clone();
     let checked = is_cache_private(&context.client()?, &args.cache, &store.store_dir).await;
     let is_private = checked.map_err(|error| error.for_push_to(&args.cache))?;
@@ -57,7 +62,7 @@ async fn run_and_push(
     context: &Context,
     args: &ExecArgs,
     run: &PerRunQueues,
-    pusher: &mut BatchPusher<'_>,
+    pusher: &mut BatchPusher,
     reserver: Option<BuildReserver>,
 ) -> Result<()> {
     let ui = &context.ui;
@@ -74,7 +79,7 @@ async fn run_and_push(
     command.envs(watcher.env.clone());
     let pushing = async {
         // Paths that stay queued are tried again, and reported, when the command has exited.
-        let _ = push_forever(context, &run.queue, pusher, async || {}).await;
+        let _ = push_forever(&run.queue, pusher, async || {}).await;
         pending().await
     };
     let status = tokio::select! {

@@ -56,12 +56,11 @@ pub(super) async fn run(context: &Context, subcommand: QueueCommand) -> Result<(
 async fn run_worker(context: &Context, args: &QueueRunArgs) -> Result<()> {
     let signals = StopSignals::new();
     let queue = open_queue(context, &args.queue)?;
-    let send = send_args(context, &queue, args)?;
-    let mut pusher = new_pusher(context, &queue, args, &send, false)?;
+    let mut pusher = new_pusher(context, &queue, args, false)?;
     // The node reads from this how builds leave the machine.
     let target = QueuePushTarget {
         cache: args.cache.clone(),
-        filter: send.filter.to_filter(),
+        filter: pusher.evaluator.args.filter.to_filter(),
         pushes_all_builds: !pusher.evaluator.packages_only,
     };
     if let Err(error) = queue.set_target(&target) {
@@ -79,11 +78,7 @@ async fn run_worker(context: &Context, args: &QueueRunArgs) -> Result<()> {
 }
 
 /// Makes the last attempt before stopping. A member without peers or bucket skips it, since it could pass nothing on.
-async fn push_last(
-    context: &Context,
-    queue: &PushQueue,
-    pusher: &mut BatchPusher<'_>,
-) -> Result<()> {
+async fn push_last(context: &Context, queue: &PushQueue, pusher: &mut BatchPusher) -> Result<()> {
     if !context.has_named_endpoint()
         && let client = context.client()?.with_retries(RetryPolicy::NONE)
         && let Ok(status) = client.recent_status().await
@@ -100,7 +95,7 @@ async fn push_all(
     context: &Context,
     args: &QueueRunArgs,
     queue: &PushQueue,
-    pusher: &mut BatchPusher<'_>,
+    pusher: &mut BatchPusher,
 ) -> Result<()> {
     let checked = pusher.check_cache_or_warn().await;
     let refusal = checked.as_ref().err().map(|error| chain(error));
@@ -113,7 +108,7 @@ async fn push_all(
         queue.dir().display(),
         args.cache
     ));
-    push_forever(context, queue, pusher, async || {}).await
+    push_forever(queue, pusher, async || {}).await
 }
 
 /// Returns the push options. The hook queues all builds, so the service's queue gets the filter of `install --push`.
@@ -126,13 +121,13 @@ fn send_args(context: &Context, queue: &PushQueue, given: &QueueRunArgs) -> Resu
     Ok(args)
 }
 
-fn new_pusher<'a>(
-    context: &'a Context,
+fn new_pusher(
+    context: &Context,
     queue: &PushQueue,
-    args: &'a QueueRunArgs,
-    send: &'a CommonPushArgs,
+    args: &QueueRunArgs,
     lists_failures: bool,
-) -> Result<BatchPusher<'a>> {
+) -> Result<BatchPusher> {
+    let send = send_args(context, queue, args)?;
     let observer = new_observer(&context.ui, args.json, lists_failures);
     let mut pusher = BatchPusher::new(context, &args.cache, send, PushTrigger::Queue, observer)?;
     let mut packages_only = args.packages.packages_only;
@@ -174,8 +169,7 @@ async fn reset_backlog(queue: &PushQueue, refusal: Option<String>) -> Result<()>
 async fn flush(context: &Context, args: &QueueFlushArgs) -> Result<()> {
     rerun_as_queue_owner(&PushQueue::new(context.queue_dir(&args.run.queue)?))?;
     let queue = open_queue(context, &args.run.queue)?;
-    let send = send_args(context, &queue, &args.run)?;
-    let mut pusher = new_pusher(context, &queue, &args.run, &send, true)?;
+    let mut pusher = new_pusher(context, &queue, &args.run, true)?;
     let ui = &context.ui;
     let cache = &args.run.cache;
     let retry = FlushRetryPolicy {
@@ -186,7 +180,7 @@ async fn flush(context: &Context, args: &QueueFlushArgs) -> Result<()> {
     let Some(wait) = args.wait else {
         pusher.check_cache().await?;
         let pushed = push_queued(ui, &queue, &mut pusher, retry).await?;
-        return conclude(ui, args, &send, &pushed);
+        return conclude(ui, args, &pusher.evaluator.args, &pushed);
     };
     let awaits_copies = wait == Some(FlushWaitCondition::Copied);
     let limit = Duration::from_secs(args.wait_timeout.seconds());
@@ -210,10 +204,10 @@ async fn flush(context: &Context, args: &QueueFlushArgs) -> Result<()> {
     };
     let pushed = timeout(limit, pushed).await.map_err(late)??;
     if !awaits_copies || !pushed.failed.is_empty() {
-        return conclude(ui, args, &send, &pushed);
+        return conclude(ui, args, &pusher.evaluator.args, &pushed);
     }
     let is_with_team = copies::wait(ui, &context.client()?, cache, None, deadline).await?;
-    conclude(ui, args, &send, &pushed)?;
+    conclude(ui, args, &pusher.evaluator.args, &pushed)?;
     if is_with_team {
         ui.note(format_args!(
             "All that was pushed here to \"{cache}\" is safely copied."

@@ -41,7 +41,7 @@ pub(super) async fn run(context: &Context, args: &WatchStoreArgs) -> Result<()> 
     let mut send = args.send.clone();
     send.filter.add_names(context.excluded_names()?);
     let trigger = PushTrigger::StoreWatcher;
-    let mut pusher = BatchPusher::new(context, &args.cache, &send, trigger, observer)?;
+    let mut pusher = BatchPusher::new(context, &args.cache, send, trigger, observer)?;
     pusher.evaluator.packages_only = args.packages.packages_only.unwrap_or(true);
     pusher.evaluator.fetched_check.records = Some(FetchedPathRecords::of_queue(queue.dir()));
     let mut finder = NewPathFinder::new(pusher.evaluator.store.clone(), queue.clone())?;
@@ -74,7 +74,7 @@ async fn push_until_stopped(
     context: &Context,
     args: &WatchStoreArgs,
     mut signals: StopSignals,
-    pusher: &mut BatchPusher<'_>,
+    pusher: &mut BatchPusher,
     finder: &mut NewPathFinder,
 ) -> Result<()> {
     let ui = &context.ui;
@@ -83,7 +83,7 @@ async fn push_until_stopped(
         pusher.check_cache_or_warn().await?;
         let cache = &args.cache;
         ui.note(format_args!("👀 Pushing new store paths to \"{cache}\""));
-        push_forever(context, &queue, pusher, async || {}).await
+        push_forever(&queue, pusher, async || {}).await
     };
     tokio::select! {
         ended = pushing => return ended,

@@ -35,9 +35,9 @@ use crate::queue::backlog::{QueueBatch, is_of_other_user};
 use crate::unattended::evaluation::BatchEvaluation;
 
 /// The settings of a push that the decisions depend on.
-pub(crate) struct PushPolicyEvaluator<'a> {
-    pub(super) cache: &'a CacheName,
-    pub(super) args: &'a CommonPushArgs,
+pub(crate) struct PushPolicyEvaluator {
+    pub(super) cache: CacheName,
+    pub(crate) args: CommonPushArgs,
     pub(crate) store: LocalStore,
     trigger: PushTrigger,
     /// Applies only if the trigger is automatic.
@@ -49,11 +49,11 @@ pub(crate) struct PushPolicyEvaluator<'a> {
     pub(crate) job_start: Option<StoreMark>,
 }
 
-impl<'a> PushPolicyEvaluator<'a> {
+impl PushPolicyEvaluator {
     pub(crate) fn new(
         context: &Context,
-        cache: &'a CacheName,
-        args: &'a CommonPushArgs,
+        cache: CacheName,
+        args: CommonPushArgs,
         store: LocalStore,
         trigger: PushTrigger,
     ) -> Self {
@@ -84,7 +84,7 @@ impl<'a> PushPolicyEvaluator<'a> {
         held_back: &QueueBatch,
     ) -> Result<BatchEvaluation> {
         let options = self.args.plan_options();
-        let (reply, planned) = dry_run_plan(client, self.cache, closure, options).await?;
+        let (reply, planned) = dry_run_plan(client, &self.cache, closure, options).await?;
         self.evaluate_planned(client, reply, planned, batch, held_back)
             .await
     }
@@ -214,7 +214,7 @@ impl<'a> PushPolicyEvaluator<'a> {
         let mut privacy = BTreeMap::new();
         if reply.check_private {
             let infos = round.iter().map(|input| input.info()).collect();
-            privacy = private::find(client, self.cache, infos).await?;
+            privacy = private::find(client, &self.cache, infos).await?;
         }
         if let Some(start) = self.job_start
             && privacy.values().any(|found| *found == PathPrivacy::Unknown)

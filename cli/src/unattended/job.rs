@@ -14,7 +14,6 @@ use std::fs::{self, Permissions};
 use std::io::{self, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
 use attic_node_core::auto_push::policy::attributes::PushTrigger;
 use attic_store::CacheName;
@@ -22,12 +21,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::args::GlobalArgs;
 use crate::args::flags::CommonPushArgs;
-use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::files;
 use crate::nix::built::StoreMark;
 use crate::path_filter::FilterArgs;
-use crate::push::PushObserver;
+use crate::sending::new_observer;
+use crate::ui::Ui;
 use crate::unattended::job::dir::JobDir;
 use crate::unattended::process::BackgroundProcess;
 use crate::unattended::pusher::BatchPusher;
@@ -132,21 +131,15 @@ impl CiJob {
         PerRunQueues::at(&self.dir.0.join(&self.run))
     }
 
-    pub(crate) fn send_args(&self) -> CommonPushArgs {
-        CommonPushArgs {
+    /// Creates the uploader for the job's queue, which prints text and not JSON.
+    pub(crate) fn batch_pusher(&self, ui: &Ui, lists_failures: bool) -> Result<BatchPusher> {
+        let args = CommonPushArgs {
             filter: self.filter.clone(),
             ..CommonPushArgs::default()
-        }
-    }
-
-    /// Creates the uploader for the job's queue. `context` and `args` must be this job's `context()` and `send_args()`.
-    pub(crate) fn batch_pusher<'a>(
-        &'a self,
-        context: &'a Context,
-        args: &'a CommonPushArgs,
-        observer: Arc<dyn PushObserver>,
-    ) -> Result<BatchPusher<'a>> {
-        let mut pusher = BatchPusher::new(context, &self.cache, args, PushTrigger::Job, observer)?;
+        };
+        let context = self.context(ui);
+        let observer = new_observer(ui, false, lists_failures);
+        let mut pusher = BatchPusher::new(&context, &self.cache, args, PushTrigger::Job, observer)?;
         pusher.evaluator.reservations = Some(self.dir.reservations());
         pusher.evaluator.job_start = self.mark;
         self.run().attach(&mut pusher);

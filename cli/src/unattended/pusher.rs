@@ -35,9 +35,9 @@ use crate::unattended::evaluator::PushPolicyEvaluator;
 
 /// Pushes batches sequentially. Resolves the node's address for every batch, and halves a failing
 /// batch to isolate the offending path.
-pub(crate) struct BatchPusher<'a> {
-    context: &'a Context,
-    pub(crate) evaluator: PushPolicyEvaluator<'a>,
+pub(crate) struct BatchPusher {
+    pub(super) context: Context,
+    pub(crate) evaluator: PushPolicyEvaluator,
     observer: Arc<dyn PushObserver>,
     /// Collects the excluded paths, for a command that names them at its end.
     pub(crate) excluded: Option<PushQueue>,
@@ -80,17 +80,18 @@ pub(crate) struct UnsentPaths {
     held_back: BTreeMap<StorePath, (HoldBackReason, DirectInputs)>,
 }
 
-impl<'a> BatchPusher<'a> {
+impl BatchPusher {
     pub(crate) fn new(
-        context: &'a Context,
-        cache: &'a CacheName,
-        args: &'a CommonPushArgs,
+        context: &Context,
+        cache: &CacheName,
+        args: CommonPushArgs,
         pusher: PushTrigger,
         observer: Arc<dyn PushObserver>,
-    ) -> Result<BatchPusher<'a>> {
-        Ok(BatchPusher {
-            context,
-            evaluator: PushPolicyEvaluator::new(context, cache, args, args.local_store()?, pusher),
+    ) -> Result<Self> {
+        let store = args.local_store()?;
+        Ok(Self {
+            context: context.clone(),
+            evaluator: PushPolicyEvaluator::new(context, cache.clone(), args, store, pusher),
             observer,
             excluded: None,
             batch_max: BATCH_MAX,
@@ -127,7 +128,7 @@ impl<'a> BatchPusher<'a> {
         let Ok(client) = self.context.client() else {
             return false;
         };
-        let cache = self.evaluator.cache;
+        let cache = &self.evaluator.cache;
         client.narinfo(cache, path.hash()).await.is_ok()
     }
 
@@ -275,7 +276,7 @@ impl<'a> BatchPusher<'a> {
             let timed = entry.build_seconds.map(|seconds| (path.clone(), seconds));
             options.build_seconds.extend(timed);
         }
-        report_private_push(self.context, &plan).await;
+        report_private_push(&self.context, &plan).await;
         let failed = plan.push(&options, Arc::clone(&self.observer)).await?;
         unsent.failed.extend(failed);
         // The build inputs are reported as used, so that a compiler, for example, does not expire from the cache.
@@ -437,7 +438,7 @@ impl<'a> BatchPusher<'a> {
         let args = CommonPushArgs {
             filter,
             no_closure: true,
-            ..(*args).clone()
+            ..args.clone()
         };
         let paths: BTreeSet<StorePath> = batch.keys().cloned().collect();
         let queried = store.clone();

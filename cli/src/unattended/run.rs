@@ -115,7 +115,7 @@ impl PerRunQueues {
     }
 
     /// Has `pusher` keep its records with this run.
-    pub(crate) fn attach(&self, pusher: &mut BatchPusher<'_>) {
+    pub(crate) fn attach(&self, pusher: &mut BatchPusher) {
         pusher.excluded = Some(self.excluded.clone());
         let records = FetchedPathRecords(self.queue.dir().with_file_name(".fetched"));
         pusher.evaluator.fetched_check.records = Some(records);
@@ -229,7 +229,7 @@ impl PerRunQueues {
     }
 
     /// Takes over what earlier runs for the same destination have left, and drops what is too old.
-    pub(crate) async fn inherit_leftovers(&self, ui: &Ui, pusher: &BatchPusher<'_>) -> Result<()> {
+    pub(crate) async fn inherit_leftovers(&self, ui: &Ui, pusher: &BatchPusher) -> Result<()> {
         let runs = self.queue.dir().with_file_name("");
         let dirs = fs::read_dir(&runs).map_err(CliError::file("read", &runs))?;
         for dir in dirs.flatten() {
@@ -282,7 +282,7 @@ impl PerRunQueues {
     pub(crate) async fn push_remaining(
         &self,
         ui: &Ui,
-        pusher: &mut BatchPusher<'_>,
+        pusher: &mut BatchPusher,
         started: u64,
         limits: PushTimeLimits,
     ) -> Result<u64> {
@@ -365,7 +365,7 @@ impl PerRunQueues {
     async fn print_missing(
         &self,
         ui: &Ui,
-        pusher: &BatchPusher<'_>,
+        pusher: &BatchPusher,
         own: &BTreeSet<StorePath>,
     ) -> Result<u64> {
         let queued = self.print_queued(ui)?;
@@ -384,7 +384,7 @@ impl PerRunQueues {
 
     /// Suggests one command that publishes all paths that are held back for being in a private cache. A public project
     /// may need hundreds of the downloads of a private one.
-    fn hint_at_private_paths(&self, ui: &Ui, pusher: &BatchPusher<'_>) -> Result<()> {
+    fn hint_at_private_paths(&self, ui: &Ui, pusher: &BatchPusher) -> Result<()> {
         let evaluator = &pusher.evaluator;
         let queued = self.queue.read()?;
         let private: Vec<String> = queued

@@ -9,7 +9,6 @@ use attic_store::store_path::StorePath;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
-use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::queue::backlog::{Backlog, QueueBatch, QueueEntry};
 use crate::queue::{LockedQueue, PushQueue};
@@ -21,9 +20,8 @@ use crate::unattended::watch::QueueWatch;
 /// Pushes batches as paths are queued. Calls `before_push` while the paths of a batch still have their roots. Cancel
 /// safe: paths in flight stay queued.
 pub(crate) async fn push_forever(
-    context: &Context,
     queue: &PushQueue,
-    pusher: &mut BatchPusher<'_>,
+    pusher: &mut BatchPusher,
     before_push: impl AsyncFn(),
 ) -> Result<()> {
     let watch_failed = |error| CliError::file("watch", queue.dir())(error);
@@ -32,7 +30,7 @@ pub(crate) async fn push_forever(
     loop {
         let mut burst = BuildDebouncer::default();
         let pushed = tokio::select! {
-            pushed = push_next(context, queue, pusher, &before_push) => pushed,
+            pushed = push_next(queue, pusher, &before_push) => pushed,
             error = burst.record_arrivals(&mut watch) => return Err(watch_failed(error)),
         };
         let wait = match pushed {
@@ -58,9 +56,8 @@ pub(crate) async fn push_forever(
 
 /// Pushes one batch. Returns the delay until the next, or `None` if the queue is empty.
 async fn push_next(
-    context: &Context,
     queue: &PushQueue,
-    pusher: &mut BatchPusher<'_>,
+    pusher: &mut BatchPusher,
     before_push: impl AsyncFn(),
 ) -> Result<Option<Duration>> {
     let Some(mut locked) = try_lock_queue(queue).await? else {
@@ -73,7 +70,7 @@ async fn push_next(
     }
     before_push().await;
     let outcome = pusher.push(&batch, &locked.backlog.held_back()).await;
-    report_gone(&context.ui, &outcome);
+    report_gone(&pusher.context.ui, &outcome);
     record_outcome(pusher, queue, &mut locked, batch, outcome);
     let wait = until_due(&locked.backlog);
     save(locked).await?;
@@ -118,7 +115,7 @@ pub(crate) struct FlushResult {
 pub(crate) async fn push_queued(
     ui: &Ui,
     queue: &PushQueue,
-    pusher: &mut BatchPusher<'_>,
+    pusher: &mut BatchPusher,
     retry: FlushRetryPolicy,
 ) -> Result<FlushResult> {
     let mut locked = wait_for_lock(ui, queue).await?;
@@ -209,7 +206,7 @@ fn remaining(
 /// that will not be pushed: Nix has collected them, they are too old, an `exec` has `reserved` them, or they `stayed`
 /// on this machine because they may contain secrets.
 fn record_outcome(
-    pusher: &mut BatchPusher<'_>,
+    pusher: &mut BatchPusher,
     queue: &PushQueue,
     locked: &mut LockedQueue,
     batch: QueueBatch,

@@ -12,7 +12,7 @@ use crate::client::Client;
 use crate::exit::{CliError, Result, fail_with};
 use crate::format::{chain, count};
 use crate::nix::LocalStore;
-use crate::sending::{new_observer, print_nothing_built};
+use crate::sending::print_nothing_built;
 use crate::show::cluster::show_left;
 use crate::signals::interruptible;
 use crate::ui::Ui;
@@ -112,9 +112,7 @@ async fn push_remaining(ui: &Ui, job: &CiJob, limits: PushTimeLimits) -> Result<
         let message = "`ci start` has not run to its end";
         return Err(CliError::Incomplete(message.to_owned()));
     }
-    let context = job.context(ui);
-    let args = job.send_args();
-    let mut pusher = job.batch_pusher(&context, &args, new_observer(ui, false, true))?;
+    let mut pusher = job.batch_pusher(ui, true)?;
     let run = job.run();
     // Search Nix's database, from its state at the job's start, for builds that the post-build-hook has missed.
     if let Some(start) = job.mark {

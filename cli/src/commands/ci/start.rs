@@ -22,7 +22,7 @@ use crate::input::ticket;
 use crate::machine::caches::substituter;
 use crate::machine::conf::sudo_user;
 use crate::nix::LocalStore;
-use crate::sending::{check_cache, new_observer};
+use crate::sending::check_cache;
 use crate::signals::interruptible;
 use crate::steps::joining::{self, JoinOutcome};
 use crate::steps::private_builds;
@@ -206,7 +206,8 @@ async fn set_up(
     let reservations = job.dir.reservations();
     let created = reservations.create();
     created.map_err(CliError::file("create", &reservations.0))?;
-    inherit_leftovers(ui, job).await?;
+    let pusher = job.batch_pusher(ui, false)?;
+    job.run().inherit_leftovers(ui, &pusher).await?;
     job.pusher()
         .start(&job.global_args(), &["ci", "push"], &[])?;
     let subject = if is_used {
@@ -314,14 +315,6 @@ async fn log_in(context: &Context, job: &mut CiJob) -> Result<()> {
 async fn check_push(ui: &Ui, job: &CiJob) -> Result<()> {
     let checked = check_cache(&job.context(ui), &job.cache).await;
     checked.map_err(|error| error.for_push_to(&job.cache))
-}
-
-/// Takes over the builds that earlier jobs for the same destination could not push.
-async fn inherit_leftovers(ui: &Ui, job: &CiJob) -> Result<()> {
-    let context = job.context(ui);
-    let args = job.send_args();
-    let pusher = job.batch_pusher(&context, &args, new_observer(ui, false, false))?;
-    job.run().inherit_leftovers(ui, &pusher).await
 }
 
 /// In seconds. A job older than this no longer blocks other jobs on the machine.

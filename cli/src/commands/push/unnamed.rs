@@ -30,11 +30,10 @@ pub(super) async fn hold_back(
         return Ok(());
     }
     // The plan has applied the filter, and has only the paths that were selected.
-    let send = Default::default();
     let evaluator = PushPolicyEvaluator::new(
         context,
-        &args.cache,
-        &send,
+        args.cache.clone(),
+        Default::default(),
         store.clone(),
         PushTrigger::Manual,
     );
