@@ -136,7 +136,8 @@ pub struct PlannedPush {
     pub(crate) client: Client,
     pub(crate) cache: CacheName,
     pub(crate) reply: PushPlanReply,
-    paths: Vec<PlannedPushPath>,
+    /// Every path with the decision about it, in closure order.
+    pub(crate) paths: Vec<PlannedPushPath>,
     /// The paths that [`PlanOptions::skip_removed`] has left out. They are not in `paths`.
     pub(crate) removed: Vec<LocalPath>,
     /// The paths that a [`PathFilter`] has left out, with reasons. They are not in `paths` either.
@@ -290,10 +291,6 @@ impl PlannedPush {
             .map(|planned| &planned.path)
     }
 
-    pub(crate) fn is_private(&self) -> bool {
-        self.reply.is_private
-    }
-
     /// The paths of the plan that the cache has after this push. The list is empty unless the cache is private.
     pub(crate) fn private_paths(&self) -> Vec<StorePathHash> {
         if !self.reply.is_private {
@@ -306,16 +303,6 @@ impl PlannedPush {
             }
         }
         hashes
-    }
-
-    /// Returns why the paths would not reach the other members now, if there is such a reason.
-    pub(crate) fn wait_reason(&self) -> Option<&str> {
-        self.reply.wait_because.as_deref()
-    }
-
-    /// Whether the node needs a member with the cache's signing key, and none is connected.
-    pub(crate) fn is_signer_missing(&self) -> bool {
-        self.reply.lacks_signer
     }
 
     /// Whether a path to send has no signature by the cache's key.
@@ -342,11 +329,6 @@ impl PlannedPush {
     /// Whether build logs that this push sends would reach no other member.
     pub(crate) fn keeps_logs_local(&self) -> bool {
         self.reply.logs_stay_local && self.to_send().any(|path| path.info.deriver.is_some())
-    }
-
-    /// Every path with the decision about it, in closure order.
-    pub(crate) fn paths(&self) -> &[PlannedPushPath] {
-        &self.paths
     }
 
     /// Discards the plan and ends its session. If that request fails, the session expires on its own.

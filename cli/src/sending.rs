@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use attic_node_core::api::PLAN_PATHS_MAX;
+use attic_node_core::api::{PLAN_PATHS_MAX, PushPlanReply};
 use attic_node_core::auto_push::policy::attributes::QuarantineMatch;
 use attic_store::cache_name::CacheName;
 use attic_store::narinfo::PathInfo;
@@ -238,25 +238,18 @@ pub(crate) async fn check_cache(context: &Context, cache: &CacheName) -> Result<
     Ok(())
 }
 
-/// Whether the cache is private. Also checks that the node would accept a push to it.
-pub(crate) async fn is_cache_private(
-    client: &Client,
-    cache: &CacheName,
-    store_dir: &StoreDir,
-) -> Result<bool> {
-    Ok(empty_plan(client, cache, store_dir).await?.is_private())
-}
-
 /// Plans a push of no paths, which shows whether the node would accept a push, and on what terms.
 pub(crate) async fn empty_plan(
     client: &Client,
     cache: &CacheName,
     store_dir: &StoreDir,
-) -> Result<PlannedPush> {
+) -> Result<PushPlanReply> {
     let nothing = Closure::new(store_dir.clone(), Vec::new());
     let options = PlanOptions {
         dry_run: true,
         ..PlanOptions::default()
     };
-    Ok(PlannedPush::make(client, cache, nothing, options).await?)
+    Ok(PlannedPush::make(client, cache, nothing, options)
+        .await?
+        .reply)
 }

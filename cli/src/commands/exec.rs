@@ -16,7 +16,7 @@ use crate::exit::{CliError, Result};
 use crate::format::count;
 use crate::nix::LocalStore;
 use crate::nix::built::StoreMark;
-use crate::sending::{is_cache_private, new_observer, print_nothing_built};
+use crate::sending::{empty_plan, new_observer, print_nothing_built};
 use crate::steps::private_builds::reserver::BuildReserver;
 use crate::steps::watch_builds::ExecBuildWatcher;
 use crate::steps::watch_builds::dir::private_dir;
@@ -38,8 +38,8 @@ pub(super) async fn run(context: &Context, args: &ExecArgs) -> Result<()> {
         observer,
     )?;
     let store = pusher.evaluator.store.clone();
-    let checked = is_cache_private(&context.client()?, &args.cache, &store.store_dir).await;
-    let is_private = checked.map_err(|error| error.for_push_to(&args.cache))?;
+    let checked = empty_plan(&context.client()?, &args.cache, &store.store_dir).await;
+    let reply = checked.map_err(|error| error.for_push_to(&args.cache))?;
     // Only runs with the same destination share leftovers. A local node's port may change, so its directory is used.
     let node = match context.named_endpoint()? {
         Some(endpoint) => endpoint.to_string(),
@@ -49,7 +49,7 @@ pub(super) async fn run(context: &Context, args: &ExecArgs) -> Result<()> {
     let store_dir = store.physical_dir.display().to_string();
     let (run, _lock) = PerRunQueues::begin(&runs, &[&node, args.cache.as_str(), &store_dir])?;
     let mut reserver = None;
-    if is_private {
+    if reply.is_private {
         reserver = BuildReserver::start(context, &args.cache).await;
     }
     let ended = run_and_push(context, args, &run, &mut pusher, reserver).await;

@@ -190,9 +190,9 @@ impl<'a> ImportRun<'a> {
             warn_of_disclosed(self.ui, &plan).await?;
         }
         self.report.count_removed(&plan.removed)?;
-        let tally = DecisionTally::from_plan(plan.paths());
-        report_skipped(&*self.observer, plan.paths());
-        let refused = report_too_large(&*self.observer, plan.paths());
+        let tally = DecisionTally::from_plan(&plan.paths);
+        report_skipped(&*self.observer, &plan.paths);
+        let refused = report_too_large(&*self.observer, &plan.paths);
         self.report.cached += tally.cached;
         self.record_failed(refused);
         if self.options.dry_run {

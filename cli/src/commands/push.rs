@@ -20,7 +20,7 @@ use crate::push::plan::{DecisionTally, SendDecision};
 use crate::push::uses::BuildInputReporter;
 use crate::push::{PlanOptions, PlannedPush, PushEvent, PushObserver};
 use crate::sending::{
-    is_cache_private, new_observer, report_private_push, report_skipped, report_too_large,
+    empty_plan, new_observer, report_private_push, report_skipped, report_too_large,
     upstream_skip_hint, warn_of_disclosed, warn_of_quarantined,
 };
 use crate::steps::private_builds::reserver::BuildReserver;
@@ -63,7 +63,7 @@ pub(super) async fn run(context: &Context, args: PushArgs) -> Result<()> {
     // Nix marks the paths that it has built locally as "ultimate".
     let builds = BuildInputReporter::of(&closure, |path| path.registration.is_ultimate);
     let plan = push.make_plan(closure, &arguments).await?;
-    let tally = DecisionTally::from_plan(plan.as_ref().map_or(&[], PlannedPush::paths));
+    let tally = DecisionTally::from_plan(plan.as_ref().map_or(&[][..], |plan| &plan.paths[..]));
     report::print_plan(ui, &args, push.client.endpoint(), tally)?;
     if args.dry_run {
         push.explain(plan, tally).await
@@ -83,9 +83,10 @@ async fn select_privately(
         return select(args, arguments, None).await;
     }
     let mut store = args.send.local_store()?;
-    let is_private = is_cache_private(client, &args.cache, &store.store_dir).await;
+    let checked = empty_plan(client, &args.cache, &store.store_dir).await;
+    let reply = checked.map_err(|error| error.for_push_to(&args.cache))?;
     let mut reserver = None;
-    if is_private.map_err(|error| error.for_push_to(&args.cache))? {
+    if reply.is_private {
         reserver = BuildReserver::start(context, &args.cache).await;
     }
     let Some(reserver) = reserver else {
@@ -146,7 +147,7 @@ impl PushInvocation<'_> {
     /// Prints the plan of a dry run, and closes its session on the node.
     async fn explain(&self, plan: Option<PlannedPush>, tally: DecisionTally) -> Result<()> {
         let ui = &self.context.ui;
-        let planned = plan.as_ref().map_or(&[][..], PlannedPush::paths);
+        let planned = plan.as_ref().map_or(&[][..], |plan| &plan.paths[..]);
         let excluded = plan.as_ref().map_or(&[][..], |plan| &plan.excluded[..]);
         let held_back = plan.as_ref().map_or(&[][..], |plan| &plan.held_back[..]);
         let bad = (self.unusable.reasons.len() + held_back.len()) as u64 + tally.too_large;
@@ -173,7 +174,7 @@ impl PushInvocation<'_> {
     ) -> Result<()> {
         let ui = &self.context.ui;
         let args = self.args;
-        let planned = plan.as_ref().map_or(&[][..], PlannedPush::paths);
+        let planned = plan.as_ref().map_or(&[][..], |plan| &plan.paths[..]);
         let excluded = plan.as_ref().map_or(0, |plan| plan.excluded.len() as u64);
         let held_back = plan
             .as_ref()
@@ -266,8 +267,8 @@ impl PushInvocation<'_> {
         for (path, reason) in &plan.held_back {
             observer.event(&PushEvent::Failed(path, reason));
         }
-        report_skipped(&**observer, plan.paths());
-        let too_large = report_too_large(&**observer, plan.paths());
+        report_skipped(&**observer, &plan.paths);
+        let too_large = report_too_large(&**observer, &plan.paths);
         wait::check(&self.client, args).await?;
         wait::await_signer(&self.context.ui, &plan, args, &self.store.store_dir).await?;
         // For a private cache, the local node must remember that these paths are private.

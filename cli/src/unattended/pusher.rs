@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use attic_node_core::api::PushPlanReply;
 use attic_node_core::auto_push::policy::attributes::{PathKind, PushTrigger};
 use attic_node_core::auto_push::policy::rules::{OmissionReason, PushAction};
 use attic_node_core::auto_push::queue::DirectInputs;
@@ -118,7 +119,7 @@ impl BatchPusher {
         self.empty_plan().await.map(drop)
     }
 
-    async fn empty_plan(&self) -> Result<PlannedPush> {
+    async fn empty_plan(&self) -> Result<PushPlanReply> {
         let PushPolicyEvaluator { cache, store, .. } = &self.evaluator;
         empty_plan(&self.context.client()?, cache, &store.store_dir).await
     }
@@ -229,7 +230,7 @@ impl BatchPusher {
     ) -> Result<Option<UnsentPaths>> {
         // A postponement may last for days, so the node is checked first, without reading the store.
         if self.is_postponed {
-            fail_if_postponed(self.empty_plan().await?.wait_reason())?;
+            fail_if_postponed(&self.empty_plan().await?)?;
         }
         // A build that a hook has just queued may belong to a running `exec`, which needs a moment to reserve it.
         if let Some(reservations) = &self.evaluator.reservations {
@@ -253,7 +254,7 @@ impl BatchPusher {
         let evaluator = &self.evaluator;
         let evaluating = evaluator.evaluate(&client, closure, batch, held_back);
         let evaluation = evaluating.await?;
-        fail_if_postponed(evaluation.reply.wait_because.as_deref())?;
+        fail_if_postponed(&evaluation.reply)?;
         let Some(plan) = self.plan(&client, &evaluation).await? else {
             return Ok(None);
         };
@@ -263,7 +264,7 @@ impl BatchPusher {
             self.report_excluded(&excluded);
         }
         self.warn_of_inputs(&evaluation, batch);
-        let too_large = report_too_large(&*self.observer, plan.paths());
+        let too_large = report_too_large(&*self.observer, &plan.paths);
         unsent.failed.extend(too_large);
         let PushPolicyEvaluator {
             cache, args, store, ..
@@ -499,8 +500,8 @@ impl BatchPusher {
     }
 }
 
-fn fail_if_postponed(wait_reason: Option<&str>) -> Result<()> {
-    match wait_reason {
+fn fail_if_postponed(reply: &PushPlanReply) -> Result<()> {
+    match &reply.wait_because {
         Some(why) => Err(CliError::Postponed(why.to_owned())),
         None => Ok(()),
     }

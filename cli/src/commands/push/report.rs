@@ -18,7 +18,7 @@ use crate::ui::terminal_size::width;
 
 /// Warns if the paths or their build logs would stay on this node, and reach no other member of the cluster.
 pub(super) fn warn_if_not_shared(ui: &Ui, plan: &PlannedPush, args: &PushArgs) {
-    if let Some(why) = plan.wait_reason()
+    if let Some(why) = &plan.reply.wait_because
         && plan.to_send().next().is_some()
     {
         ui.warn(format_args!("this push may not reach the team: {why}"));

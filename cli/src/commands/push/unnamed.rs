@@ -40,7 +40,7 @@ pub(super) async fn hold_back(
     let named = |path: &StorePath| (path.clone(), QueueEntry::default());
     let batch: QueueBatch = arguments.iter().map(named).collect();
     let reply = plan.reply.clone();
-    let planned = plan.paths().to_vec();
+    let planned = plan.paths.clone();
     let evaluation = evaluator
         .evaluate_planned(&plan.client, reply, planned, &batch, &QueueBatch::new())
         .await?;

@@ -71,7 +71,7 @@ pub(super) async fn await_signer(
     args: &PushArgs,
     store_dir: &StoreDir,
 ) -> Result<()> {
-    if !plan.is_signer_missing() || !plan.needs_signer() {
+    if !plan.reply.lacks_signer || !plan.needs_signer() {
         return Ok(());
     }
     let wait_max = match args.wait {
@@ -83,7 +83,7 @@ pub(super) async fn await_signer(
     while Instant::now() < deadline {
         sleep(SIGNER_WAIT_MAX / 10).await;
         let now = empty_plan(&plan.client, &plan.cache, store_dir).await?;
-        if !now.is_signer_missing() {
+        if !now.lacks_signer {
             return Ok(());
         }
     }
