@@ -300,7 +300,7 @@ pub(crate) enum PushWaitCondition {
     Durable,
 }
 
-#[derive(Args, Debug)]
+#[derive(Args, Clone, Debug)]
 #[command(override_usage = "attic-node push [OPTIONS] <CACHE> <PATHS>...")]
 #[command(group = ArgGroup::new("what").required(true).multiple(true).args(["paths", "stdin"]))]
 pub(crate) struct PushArgs {

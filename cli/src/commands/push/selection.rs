@@ -14,7 +14,7 @@ use crate::args::PushArgs;
 use crate::exit::{CliError, Result};
 use crate::format::chain;
 use crate::nix::installable::FlakeOutput;
-use crate::nix::{Closure, LocalStore, NixError, QueryExtent};
+use crate::nix::{Closure, LocalStore, NixError};
 
 pub(super) struct PathSelection {
     pub(super) store: LocalStore,
@@ -30,52 +30,6 @@ pub(super) struct UnusableArguments {
     pub(super) reasons: BTreeMap<String, String>,
     /// Whether any argument is a well-formed store path that Nix does not have.
     pub(super) invalid: bool,
-}
-
-/// The options that add to the named paths.
-#[derive(Clone, Copy)]
-struct SelectionOptions {
-    extent: QueryExtent,
-    build_closure: bool,
-    flake_inputs: bool,
-    dry_run: bool,
-}
-
-impl SelectionOptions {
-    /// Resolves one argument to store paths, and returns them and those that the options add. A flake output is built
-    /// first, unless a file of that name resolves.
-    fn find_paths(
-        self,
-        store: &LocalStore,
-        argument: &Path,
-    ) -> Result<(Vec<StorePath>, Vec<StorePath>), NixError> {
-        let flake = match FlakeOutput::parse(argument) {
-            Some(output) if store.resolve(argument).is_err() => Some(output),
-            _ => None,
-        };
-        let paths = match flake {
-            Some(output) => store.build(output, self.dry_run)?,
-            None => store.find(argument)?,
-        };
-        if paths.is_empty() {
-            let reason = "Nix names no path for it".to_owned();
-            return Err(NixError::NotInStore(reason, None));
-        }
-        let mut added = Vec::new();
-        if self.build_closure {
-            let derivations = match flake {
-                Some(output) => store.derivations_of_output(output)?,
-                None => store.derivations_of(&paths)?,
-            };
-            added.extend(store.build_closure(&derivations, self.dry_run)?);
-        }
-        if self.flake_inputs
-            && let Some(output) = flake
-        {
-            added.extend(store.flake_inputs(output)?);
-        }
-        Ok((paths, added))
-    }
 }
 
 /// The paths from the command line and from standard input.
@@ -102,23 +56,22 @@ pub(super) async fn select(
     arguments: Vec<PathBuf>,
     store: Option<LocalStore>,
 ) -> Result<PathSelection> {
-    let send = args.send.clone();
-    let options = SelectionOptions {
-        extent: send.extent(),
-        build_closure: args.build_closure,
-        flake_inputs: args.flake_inputs,
-        dry_run: args.dry_run,
-    };
+    let args = args.clone();
     let selected = spawn_blocking(move || {
-        let named = send.store.as_deref().map(LocalStore::named).transpose()?;
-        if options.flake_inputs && !has_flake(&arguments) {
+        let named = args
+            .send
+            .store
+            .as_deref()
+            .map(LocalStore::named)
+            .transpose()?;
+        if args.flake_inputs && !has_flake(&arguments) {
             return Err(CliError::Usage(
                 "--flake-inputs needs a flake among the paths, such as .#default".to_owned(),
             ));
         }
         match store.or(named) {
-            Some(store) => PathSelection::of(store, &arguments, options),
-            None => PathSelection::from_system_store(&arguments, options),
+            Some(store) => PathSelection::of(store, &arguments, &args),
+            None => PathSelection::from_system_store(&arguments, &args),
         }
     });
     selected.await?
@@ -127,13 +80,13 @@ pub(super) async fn select(
 impl PathSelection {
     /// Selects from the machine's store. It first tries the `assumed` location, which the environment gives, since
     /// `LocalStore::system` starts Nix to find the real one, and that takes about as long as the query itself.
-    fn from_system_store(arguments: &[PathBuf], options: SelectionOptions) -> Result<Self> {
-        if options.build_closure || has_flake(arguments) {
+    fn from_system_store(arguments: &[PathBuf], args: &PushArgs) -> Result<Self> {
+        if args.build_closure || has_flake(arguments) {
             // Nix may have to build here, and a build that fails must not run twice, so no guess is made.
-            return Self::of(LocalStore::system(), arguments, options);
+            return Self::of(LocalStore::system(), arguments, args);
         }
         let assumed = LocalStore::assumed();
-        let selected = Self::of(assumed.clone(), arguments, options);
+        let selected = Self::of(assumed.clone(), arguments, args);
         if selected.as_ref().is_ok_and(Self::is_store_confirmed) {
             return selected;
         }
@@ -141,15 +94,15 @@ impl PathSelection {
         if store == assumed {
             return selected;
         }
-        Self::of(store, arguments, options)
+        Self::of(store, arguments, args)
     }
 
-    fn of(store: LocalStore, arguments: &[PathBuf], options: SelectionOptions) -> Result<Self> {
+    fn of(store: LocalStore, arguments: &[PathBuf], args: &PushArgs) -> Result<Self> {
         let mut named = BTreeSet::new();
         let mut selected = BTreeSet::new();
         let mut reasons = BTreeMap::new();
         for argument in arguments {
-            match options.find_paths(&store, argument) {
+            match find_paths(args, &store, argument) {
                 Ok((paths, added)) => {
                     selected.extend(paths.iter().cloned().chain(added));
                     named.extend(paths);
@@ -159,7 +112,7 @@ impl PathSelection {
                 }
             }
         }
-        let closure = store.query(&selected, options.extent)?;
+        let closure = store.query(&selected, args.send.extent())?;
         let invalid = closure.invalid.iter();
         reasons.extend(invalid.map(|path| (path.to_string(), INVALID.to_owned())));
         let invalid = !closure.invalid.is_empty();
@@ -175,6 +128,41 @@ impl PathSelection {
     fn is_store_confirmed(&self) -> bool {
         self.unusable.reasons.is_empty() && self.store.contains_closure(&self.closure)
     }
+}
+
+/// Resolves one argument to store paths, and returns them and those that the options add. A flake output is built
+/// first, unless a file of that name resolves.
+fn find_paths(
+    args: &PushArgs,
+    store: &LocalStore,
+    argument: &Path,
+) -> Result<(Vec<StorePath>, Vec<StorePath>), NixError> {
+    let flake = match FlakeOutput::parse(argument) {
+        Some(output) if store.resolve(argument).is_err() => Some(output),
+        _ => None,
+    };
+    let paths = match flake {
+        Some(output) => store.build(output, args.dry_run)?,
+        None => store.find(argument)?,
+    };
+    if paths.is_empty() {
+        let reason = "Nix names no path for it".to_owned();
+        return Err(NixError::NotInStore(reason, None));
+    }
+    let mut added = Vec::new();
+    if args.build_closure {
+        let derivations = match flake {
+            Some(output) => store.derivations_of_output(output)?,
+            None => store.derivations_of(&paths)?,
+        };
+        added.extend(store.build_closure(&derivations, args.dry_run)?);
+    }
+    if args.flake_inputs
+        && let Some(output) = flake
+    {
+        added.extend(store.flake_inputs(output)?);
+    }
+    Ok((paths, added))
 }
 
 /// Reads paths from standard input, one per line. A line of several absolute paths is split at whitespace.
