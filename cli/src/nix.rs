@@ -16,7 +16,7 @@ use attic_store::store_path::{StoreDir, StorePath, StorePathError};
 use thiserror::Error;
 
 use self::path_info::{PathInfoError, PathInfoOutput};
-use self::program::{error_message, nix, nix_command, stdout_of};
+use self::program::{error_message, nix};
 
 pub(crate) mod argument;
 pub mod build_log;
@@ -250,7 +250,9 @@ impl LocalStore {
             result => return result,
         };
         // Nix's error names at most one invalid path, so find them all, and query the rest again.
-        let invalid = self.invalid_paths(paths).unwrap_or_default();
+        let all: Vec<StorePath> = paths.iter().cloned().collect();
+        let invalid = self.nix_store(&["--check-validity", "--print-invalid"], &all);
+        let invalid = BTreeSet::from_iter(invalid.unwrap_or_default());
         if invalid.is_empty() {
             return Err(refusal);
         }
@@ -267,8 +269,7 @@ impl LocalStore {
         named: &BTreeSet<StorePath>,
         extent: QueryExtent,
     ) -> Result<Closure, NixError> {
-        let mut infos = Vec::new();
-        let mut registrations = BTreeMap::new();
+        let mut valid = BTreeMap::new();
         let mut invalid = Vec::new();
         let mut store_dir = self.store_dir.clone();
         let paths = named.iter().map(|path| path.full(&self.store_dir));
@@ -280,41 +281,28 @@ impl LocalStore {
             }
             for group in paths.chunks(ARGUMENTS_MAX) {
                 let result = self.path_info(&flags, group)?;
-                infos.extend(result.valid);
-                registrations.extend(result.registrations);
+                valid.extend(result.valid);
                 invalid.extend(result.invalid);
-                store_dir = result.store_dir;
+                store_dir = result.store_dir.unwrap_or_default();
             }
         }
         if !invalid.is_empty() {
             return Err(NixError::Invalid(invalid));
         }
-        infos.sort_by(|a, b| a.path.cmp(&b.path));
-        infos.dedup_by(|a, b| a.path == b.path);
-        let local = |info: PathInfo| LocalPath {
-            location: self.location(&info.path),
-            registration: registrations.get(&info.path).copied().unwrap_or_default(),
-            is_named: named.contains(&info.path),
-            info,
-        };
-        let paths = infos.into_iter().map(local).collect();
+        let paths = valid
+            .into_values()
+            .map(|path| self.local_path(path, named))
+            .collect();
         Ok(Closure::new(store_dir, paths))
     }
 
-    /// The invalid subset of `paths`; `None` if the check fails.
-    fn invalid_paths(&self, paths: &BTreeSet<StorePath>) -> Option<BTreeSet<StorePath>> {
-        let paths: Vec<_> = paths.iter().collect();
-        let mut invalid = BTreeSet::new();
-        for group in paths.chunks(ARGUMENTS_MAX) {
-            let mut command = nix_command("nix-store");
-            command.args(["--check-validity", "--print-invalid"]);
-            let names = group.iter().map(|path| path.full(&self.store_dir));
-            let printed = stdout_of(command.args(&self.options).args(names))?;
-            let printed: BTreeSet<&str> = printed.lines().collect();
-            let is_printed = |path: &&&StorePath| printed.contains(&*path.full(&self.store_dir));
-            invalid.extend(group.iter().filter(is_printed).copied().cloned());
+    fn local_path(&self, path: ValidPath, named: &BTreeSet<StorePath>) -> LocalPath {
+        LocalPath {
+            location: self.location(&path.info.path),
+            is_named: named.contains(&path.info.path),
+            info: path.info,
+            registration: path.registration,
         }
-        Some(invalid)
     }
 
     fn path_info(&self, flags: &[&str], paths: &[String]) -> Result<PathInfoOutput, NixError> {

@@ -4,7 +4,6 @@ use std::collections::BTreeSet;
 
 use attic_node_core::nix_store::database::{read_closure, read_referrers};
 use attic_node_core::sys::sqlite;
-use attic_store::nix_store_reader::ValidPath;
 use attic_store::{NarHash, StorePath};
 
 use super::program::nix_command;
@@ -20,12 +19,7 @@ impl LocalStore {
         if !self.is_local {
             return self.query(named, QueryExtent::Closure);
         }
-        let local = |ValidPath { info, registration }| LocalPath {
-            location: self.location(&info.path),
-            is_named: named.contains(&info.path),
-            info,
-            registration,
-        };
+        let local = |path| self.local_path(path, named);
         let valid = read_closure(&self.state_dir.join("db/db.sqlite"), named);
         let mut paths: Vec<LocalPath> = valid.into_iter().flatten().map(local).collect();
         if paths.iter().filter(|path| path.is_named).count() < named.len() {

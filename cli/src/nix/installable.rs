@@ -242,7 +242,11 @@ impl LocalStore {
     }
 
     /// The paths that `nix-store` prints.
-    fn nix_store(&self, words: &[&str], paths: &[StorePath]) -> Result<Vec<StorePath>, NixError> {
+    pub(super) fn nix_store(
+        &self,
+        words: &[&str],
+        paths: &[StorePath],
+    ) -> Result<Vec<StorePath>, NixError> {
         let full = |path: &StorePath| path.full(&self.store_dir);
         let paths: Vec<String> = paths.iter().map(full).collect();
         self.nix_store_with(words, &paths)

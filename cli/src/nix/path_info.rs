@@ -10,11 +10,11 @@
 //! or `{method, hash}`; a signature is `name:base64` or `{keyName, sig}`; a reference is a full
 //! path or a base name. Every form is accepted regardless of the declared version.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use attic_store::hash::HashError;
 use attic_store::narinfo::{ContentAddress, PathInfo};
-use attic_store::nix_store_reader::PathRegistration;
+use attic_store::nix_store_reader::{PathRegistration, ValidPath};
 use attic_store::store_path::{StoreDir, StorePath, StorePathError};
 use serde_json::{Map, Value};
 use thiserror::Error;
@@ -24,15 +24,13 @@ mod tests;
 
 type Result<T, E = PathInfoError> = std::result::Result<T, E>;
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Debug, Default)]
 pub(crate) struct PathInfoOutput {
-    pub(crate) store_dir: StoreDir,
-    /// The valid paths, ordered by path, each once.
-    pub(crate) valid: Vec<PathInfo>,
-    /// When each valid path came into the store, and whether this Nix has built it (`ultimate`).
-    pub(crate) registrations: BTreeMap<StorePath, PathRegistration>,
+    /// `None` if the output does not name it.
+    pub(crate) store_dir: Option<StoreDir>,
+    pub(crate) valid: BTreeMap<StorePath, ValidPath>,
     /// Paths that were requested and are not valid, as Nix names them.
-    pub(crate) invalid: Vec<String>,
+    pub(crate) invalid: BTreeSet<String>,
 }
 
 #[derive(Debug, Error)]
@@ -54,29 +52,21 @@ pub enum PathInfoError {
 /// Parses the output. A malformed signature is left out, as Nix itself ignores it. Any other fault is an error.
 pub(crate) fn parse(output: &[u8]) -> Result<PathInfoOutput> {
     let document: Value = serde_json::from_slice(output)?;
-    let mut reader = PathInfoParser::default();
-    reader.check_store_dir(document["storeDir"].as_str())?;
+    let mut parsed = PathInfoOutput::default();
+    parsed.check_store_dir(document["storeDir"].as_str())?;
     match document {
-        Value::Array(entries) => reader.read_list(entries)?,
+        Value::Array(entries) => parsed.read_list(entries)?,
         Value::Object(mut object) => match object.remove("info") {
-            Some(Value::Object(entries)) => reader.read_map(entries)?,
+            Some(Value::Object(entries)) => parsed.read_map(entries)?,
             Some(_) => return Err(PathInfoError::Shape),
-            None => reader.read_map(object)?,
+            None => parsed.read_map(object)?,
         },
         _ => return Err(PathInfoError::Shape),
     }
-    Ok(reader.finish())
+    Ok(parsed)
 }
 
-#[derive(Default)]
-struct PathInfoParser {
-    store_dir: Option<StoreDir>,
-    valid: Vec<PathInfo>,
-    registrations: BTreeMap<StorePath, PathRegistration>,
-    invalid: Vec<String>,
-}
-
-impl PathInfoParser {
+impl PathInfoOutput {
     fn read_list(&mut self, entries: Vec<Value>) -> Result<()> {
         for entry in entries {
             let path = entry["path"].as_str().ok_or(PathInfoError::Shape)?;
@@ -95,7 +85,7 @@ impl PathInfoParser {
 
     fn read_entry(&mut self, path: &str, entry: &Value) -> Result<()> {
         if entry.is_null() || entry["valid"] == false {
-            self.invalid.push(path.to_owned());
+            self.invalid.insert(path.to_owned());
             return Ok(());
         }
         self.check_store_dir(entry["storeDir"].as_str())?;
@@ -131,8 +121,8 @@ impl PathInfoParser {
             is_ultimate: entry["ultimate"] == true,
             at: entry["registrationTime"].as_u64(),
         };
-        self.registrations.insert(info.path.clone(), registration);
-        self.valid.push(info);
+        self.valid
+            .insert(info.path.clone(), ValidPath { info, registration });
         Ok(())
     }
 
@@ -149,19 +139,6 @@ impl PathInfoParser {
         match self.store_dir.get_or_insert_with(|| dir.clone()) {
             known if *known == dir => Ok(()),
             known => Err(PathInfoError::StoreDirs(known.clone(), dir)),
-        }
-    }
-
-    fn finish(mut self) -> PathInfoOutput {
-        self.valid.sort_by(|a, b| a.path.cmp(&b.path));
-        self.valid.dedup_by(|a, b| a.path == b.path);
-        self.invalid.sort();
-        self.invalid.dedup();
-        PathInfoOutput {
-            store_dir: self.store_dir.unwrap_or_default(),
-            valid: self.valid,
-            registrations: self.registrations,
-            invalid: self.invalid,
         }
     }
 }

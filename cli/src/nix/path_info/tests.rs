@@ -21,6 +21,14 @@ fn read(document: &Value) -> PathInfoOutput {
     parse(document.to_string().as_bytes()).unwrap()
 }
 
+fn infos(parsed: &PathInfoOutput) -> Vec<PathInfo> {
+    parsed
+        .valid
+        .values()
+        .map(|path| path.info.clone())
+        .collect()
+}
+
 /// The expected result for `foo` in every format.
 fn foo() -> PathInfo {
     PathInfo {
@@ -59,9 +67,9 @@ fn lists_of_nix_2_8_and_lix() {
     let mut entry = plain_entry();
     entry["path"] = full(FOO).into();
     let parsed = read(&json!([entry, {"path": full(BAR), "valid": false}]));
-    assert_eq!(parsed.valid, [foo()]);
-    assert_eq!(parsed.invalid, [full(BAR)]);
-    assert_eq!(parsed.store_dir.as_str(), "/nix/store");
+    assert_eq!(infos(&parsed), [foo()]);
+    assert_eq!(Vec::from_iter(parsed.invalid), [full(BAR)]);
+    assert_eq!(parsed.store_dir.unwrap().as_str(), "/nix/store");
 }
 
 /// Determinate Nix has both.
@@ -71,8 +79,9 @@ fn signatures_of_other_kinds_and_provenance_are_passed_on() {
     entry["signatures"] = json!([format!("asdf:{SIG}"), "ecdsa:MGUCMQ=="]);
     entry["provenance"] = json!({"type": "flake", "next": null});
     let parsed = read(&json!({ full(FOO): entry }));
-    assert_eq!(parsed.valid[0].signatures, foo().signatures);
-    let lines: Vec<&str> = parsed.valid[0].other_lines.iter().collect();
+    assert_eq!(infos(&parsed)[0].signatures, foo().signatures);
+    let info = &infos(&parsed)[0];
+    let lines: Vec<&str> = info.other_lines.iter().collect();
     let provenance = "Provenance: {\"next\":null,\"type\":\"flake\"}";
     assert_eq!(lines, [provenance, "Sig: ecdsa:MGUCMQ=="]);
 }
@@ -80,8 +89,8 @@ fn signatures_of_other_kinds_and_provenance_are_passed_on() {
 #[test]
 fn maps_of_nix_2_19() {
     let parsed = read(&json!({ full(FOO): plain_entry(), full(BAR): null }));
-    assert_eq!(parsed.valid, [foo()]);
-    assert_eq!(parsed.invalid, [full(BAR)]);
+    assert_eq!(infos(&parsed), [foo()]);
+    assert_eq!(Vec::from_iter(parsed.invalid), [full(BAR)]);
 }
 
 #[test]
@@ -90,7 +99,7 @@ fn json_format_1_declares_its_version_and_store_directory() {
     entry["version"] = 1.into();
     entry["storeDir"] = "/nix/store".into();
     let document = json!({ full(FOO): entry, "storeDir": "/nix/store", "version": 1 });
-    assert_eq!(read(&document).valid, [foo()]);
+    assert_eq!(infos(&read(&document)), [foo()]);
 }
 
 #[test]
@@ -114,8 +123,8 @@ fn json_formats_2_and_3_have_base_names_and_structured_hashes() {
             "version": version, "storeDir": "/nix/store", "info": { FOO: entry, BAR: null },
         });
         let parsed = read(&document);
-        assert_eq!(parsed.valid, [foo()], "{document}");
-        assert_eq!(parsed.invalid, [BAR]);
+        assert_eq!(infos(&parsed), [foo()], "{document}");
+        assert_eq!(Vec::from_iter(parsed.invalid), [BAR]);
     }
 }
 
@@ -132,7 +141,7 @@ fn content_addresses_of_every_method() {
         let mut entry = structured_entry(3, json!(SRI), json!(sri), json!("x"));
         entry["ca"]["method"] = method.into();
         let parsed = read(&json!({ "info": { FOO: entry } }));
-        let ca = parsed.valid[0].ca.as_ref().unwrap().to_string();
+        let ca = infos(&parsed)[0].ca.as_ref().unwrap().to_string();
         assert_eq!(ca, format!("{prefix}sha256:{digits}"));
     }
 }
@@ -143,7 +152,7 @@ fn absent_deriver_address_and_signatures_are_none() {
         "ca": null, "deriver": null, "narHash": SRI, "narSize": 1, "references": [],
     });
     let parsed = read(&json!({ full(FOO): entry }));
-    let info = &parsed.valid[0];
+    let info = &infos(&parsed)[0];
     assert_eq!((&info.deriver, &info.ca), (&None, &None));
     assert!(info.signatures.is_empty());
 }
@@ -153,7 +162,7 @@ fn other_store_directories_are_recognised() {
     let entry =
         json!({ "narHash": SRI, "narSize": 1, "references": [format!("/gnu/store/{BAR}")] });
     let parsed = read(&json!({ format!("/gnu/store/{FOO}"): entry }));
-    assert_eq!(parsed.store_dir.as_str(), "/gnu/store");
+    assert_eq!(parsed.store_dir.unwrap().as_str(), "/gnu/store");
 }
 
 #[test]
