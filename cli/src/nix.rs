@@ -335,7 +335,7 @@ impl LocalStore {
 }
 
 fn parse_paths<'a>(paths: impl IntoIterator<Item = &'a str>) -> Result<Vec<StorePath>, NixError> {
-    let parse = |path: &str| parse_name(path.rsplit('/').next().unwrap_or(path), path.as_ref());
+    let parse = |path: &str| parse_name(base_name(path), path.as_ref());
     paths.into_iter().map(parse).collect()
 }
 
@@ -344,6 +344,15 @@ fn parse_name(name: &str, argument: &Path) -> Result<StorePath, NixError> {
         let message = format!("{} is not a store path", argument.display());
         NixError::NotInStore(message, Some(source))
     })
+}
+
+/// The store path that a full path names, whatever its store directory is.
+pub(crate) fn store_path_in(path: &str) -> Option<StorePath> {
+    base_name(path).parse().ok()
+}
+
+fn base_name(path: &str) -> &str {
+    path.rsplit('/').next().unwrap_or(path)
 }
 
 /// Runs `command`, and returns its standard output. `failed` makes the error from Nix's message.

@@ -5,10 +5,9 @@ use attic_node_core::api::admins::{MemberRightsChange, MemberRightsReply};
 use attic_node_core::api::{PeerState, PeerView};
 
 use crate::args::admin::{AdminCommand, MemberCommand};
-use crate::client::Client;
 use crate::context::Context;
 use crate::exit::Result;
-use crate::input::members::find_member;
+use crate::input::members::{find_member, require_cluster};
 use crate::show::caveats::show_caveats;
 use crate::show::cluster::{no_key_suffix, patterns_text, warn_of_unshared};
 use crate::ui::Ui;
@@ -17,7 +16,7 @@ pub(super) async fn run(context: &Context, subcommand: AdminCommand) -> Result<(
     let ui = &context.ui;
     let client = context.client()?;
     let (AdminCommand::Add(args) | AdminCommand::Remove(args)) = &subcommand;
-    let members = fetch_members(&client).await?;
+    let members = require_cluster(&client, client.members().await?).await?;
     let node = find_member(&members, &args.node)?;
     let name = &args.node;
     // `done` and `pending` are the messages for a change that the member has applied, and for one that it has not.
@@ -64,7 +63,7 @@ pub(super) async fn run_member(
 ) -> Result<()> {
     let ui = &context.ui;
     let client = context.client()?;
-    let members = fetch_members(&client).await?;
+    let members = require_cluster(&client, client.members().await?).await?;
     let node = find_member(&members, &args.node)?;
     // An option that is left out changes nothing, while an empty argument clears the list.
     let given = |texts: Vec<String>| {
@@ -100,13 +99,4 @@ fn print_rights(ui: &Ui, name: &str, reply: &MemberRightsReply) {
     if reply.pending {
         ui.note("It gains the new rights when it next connects to an administrator");
     }
-}
-
-async fn fetch_members(client: &Client) -> Result<Vec<PeerView>> {
-    let members = client.members().await?;
-    if members.is_empty() {
-        // The node is in no cluster, so this request fails with a hint for the user.
-        client.cluster().await?;
-    }
-    Ok(members)
 }

@@ -28,7 +28,7 @@ use crate::format::chain;
 use crate::machine::hook::RESERVED_VARIABLE;
 use crate::nix::build_log::BuildLogs;
 use crate::nix::roots::{add_indirect_root, add_queue_root, ensure_link};
-use crate::nix::{LocalStore, hook_caller};
+use crate::nix::{LocalStore, hook_caller, store_path_in};
 use crate::queue::backlog::{QueueBatch, QueueEntry};
 use crate::queue::{PushQueue, QueueError, owner};
 use crate::ui::{Ui, unix_now};
@@ -267,7 +267,7 @@ fn built_paths() -> Result<QueueBatch, HookError> {
     let text = |name| env::var_os(name).map(|value| value.to_string_lossy().into_owned());
     let named = text("OUT_PATHS").ok_or(HookError::NoPaths)?;
     let parse =
-        |path: &str| parse_store_path(path).ok_or_else(|| HookError::InvalidPath(path.to_owned()));
+        |path: &str| store_path_in(path).ok_or_else(|| HookError::InvalidPath(path.to_owned()));
     let parsed = named.split_whitespace().map(parse);
     let mut paths: Vec<StorePath> = parsed.collect::<Result<_, _>>()?;
     let derivation = text("DRV_PATH");
@@ -285,7 +285,7 @@ fn built_paths() -> Result<QueueBatch, HookError> {
     if paths.is_empty() {
         return Err(HookError::UnnamedOutput);
     }
-    let derivation = derivation.and_then(|path| parse_store_path(&path));
+    let derivation = derivation.and_then(|path| store_path_in(&path));
     let logs = BuildLogs::at(LocalStore::assumed().log_dir);
     let entry = QueueEntry {
         build_seconds: derivation
@@ -296,10 +296,6 @@ fn built_paths() -> Result<QueueBatch, HookError> {
     };
     let entries = paths.into_iter().map(|path| (path, entry.clone()));
     Ok(entries.collect())
-}
-
-fn parse_store_path(path: &str) -> Option<StorePath> {
-    path.rsplit('/').next()?.parse().ok()
 }
 
 /// A hook normally takes a few milliseconds.

@@ -15,7 +15,7 @@ use crate::files;
 use crate::machine::service;
 use crate::nix::settings::NixSettings;
 use crate::nix_conf::SettingsBlockKind;
-use crate::shell::quote;
+use crate::shell::{quote, quote_path};
 use crate::ui::Ui;
 
 /// The script and setting of one hook. The default value is a hook that is not installed at all.
@@ -144,10 +144,6 @@ fn exec_next_hook(next: Option<&str>) -> String {
         Some(next) => format!("command -v {next} > /dev/null || exit 0\nexec {next}\n"),
         None => "exit 0\n".to_owned(),
     }
-}
-
-fn quote_path(path: &Path) -> String {
-    quote(&path.display().to_string())
 }
 
 /// The hook that Nix runs with these settings.

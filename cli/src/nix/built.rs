@@ -16,7 +16,7 @@ use attic_store::derivation::outputs;
 use rusqlite::{Connection, Params};
 use serde::{Deserialize, Serialize};
 
-use super::{LocalStore, NixError};
+use super::{LocalStore, NixError, store_path_in};
 use crate::format::chain;
 
 /// A moment in the history of a store, after which builds can be searched for.
@@ -130,7 +130,7 @@ impl LocalStore {
         let text = fs::read(derivation).unwrap_or_default();
         let named: Vec<StorePath> = outputs(&String::from_utf8_lossy(&text))
             .iter()
-            .filter_map(|path| base_name(path).parse().ok())
+            .filter_map(|path| store_path_in(path))
             .collect();
         if !named.is_empty() {
             return named;
@@ -166,9 +166,9 @@ impl LocalStore {
         })?;
         let mut built = BuiltPaths::new();
         for (path, deriver, is_ultimate) in rows.unwrap_or_default() {
-            if let Ok(deriver) = base_name(&deriver).parse()
+            if let Some(deriver) = store_path_in(&deriver)
                 && (is_ultimate || has_log_since(&self.log_dir, &deriver, mark.time))
-                && let Ok(path) = base_name(&path).parse()
+                && let Some(path) = store_path_in(&path)
             {
                 built.insert(path, Some(deriver));
             }
@@ -202,7 +202,7 @@ impl LocalStore {
             rows.collect::<rusqlite::Result<Vec<String>>>()
         })?;
         let paths = paths.unwrap_or_default();
-        let parsed = paths.iter().filter_map(|path| base_name(path).parse().ok());
+        let parsed = paths.iter().filter_map(|path| store_path_in(path));
         Ok(parsed.collect())
     }
 
@@ -236,10 +236,6 @@ impl LocalStore {
 fn is_modified_since(file: std::io::Result<fs::Metadata>, since: SystemTime) -> bool {
     let modified = file.and_then(|file| file.modified());
     modified.is_ok_and(|modified| modified >= since)
-}
-
-fn base_name(path: &str) -> &str {
-    path.rsplit('/').next().unwrap_or(path)
 }
 
 /// How often a running command looks for new paths.

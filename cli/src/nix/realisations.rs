@@ -12,6 +12,8 @@ use attic_store::store_path::StorePath;
 use rusqlite::{Connection, Row};
 use serde_json::{Value, json};
 
+use super::{base_name, store_path_in};
+
 /// A realisation in binary cache format.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Realisation {
@@ -93,14 +95,10 @@ fn query(
 
 fn new_realisation(path: &str, object: String, text: Value) -> Option<Realisation> {
     Some(Realisation {
-        output: base_name(path).parse().ok()?,
+        output: store_path_in(path)?,
         object,
         text,
     })
-}
-
-fn base_name(path: &str) -> &str {
-    path.rsplit('/').next().unwrap_or(path)
 }
 
 fn words(text: Option<&str>) -> Vec<&str> {

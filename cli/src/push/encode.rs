@@ -93,7 +93,7 @@ fn encode(encoder: &mut FrameEncoder, window: &ChunkWindow, chunks: &[WindowChun
 }
 
 /// Splits `items`, in order, into groups of at most `len_max` bytes. A longer item is a group of its own.
-fn split<T>(items: Vec<T>, len_of: fn(&T) -> usize, len_max: usize) -> Vec<Vec<T>> {
+pub(super) fn split<T>(items: Vec<T>, len_of: fn(&T) -> usize, len_max: usize) -> Vec<Vec<T>> {
     let mut groups: Vec<Vec<T>> = Vec::new();
     let mut len = 0;
     for item in items {

@@ -1,7 +1,6 @@
 //! Queries the node for which paths of a push come from a private cache, so that they are not published by accident.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::mem;
 use std::path::Path;
 
 use attic_node_core::api::{PrivatePathsQuery, PrivatePathsReply};
@@ -10,6 +9,7 @@ use attic_node_core::config::nix_conf::{private_keys, trusted_keys};
 use attic_store::{CacheName, PathInfo, StorePathHash};
 
 use crate::client::{Client, ClientError};
+use crate::push::encode::split;
 
 /// Returns the `paths` that are private, or that no online member can classify. `is_stored` marks those that a private
 /// cache has now. The keys that this machine's Nix trusts show which tenants' caches this machine uses.
@@ -57,26 +57,15 @@ pub(crate) async fn find(
 }
 
 /// Splits `paths` into groups that each fit into one request.
-fn split_for_requests(paths: Vec<PathInfo>) -> Vec<Vec<PathInfo>> {
-    let mut parts = Vec::new();
-    let mut part = Vec::new();
-    let mut part_len = 0;
-    for mut info in paths {
+fn split_for_requests(mut paths: Vec<PathInfo>) -> Vec<Vec<PathInfo>> {
+    for info in &mut paths {
         // The node needs the references only to verify signatures, so an unsigned path is sent without them.
         if info.signatures.is_empty() {
             info.references.clear();
         }
-        let len = serde_json::to_vec(&info).map_or(0, |json| json.len());
-        if part_len + len > PART_LEN_MAX {
-            parts.push(mem::take(&mut part));
-            part_len = 0;
-        }
-        part.push(info);
-        part_len += len;
     }
-    parts.push(part);
-    parts.retain(|part| !part.is_empty());
-    parts
+    let json_len = |info: &PathInfo| serde_json::to_vec(info).map_or(0, |json| json.len());
+    split(paths, json_len, PART_LEN_MAX)
 }
 
 /// The most bytes of JSON for the paths of one request. A node may limit bodies to a MiB.

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 
 use attic_node_core::api::sharing::PrivateBuildReservation;
 use attic_node_core::auto_push::queue::reservations::RENEW_EVERY;
-use attic_store::{CacheName, StorePath};
+use attic_store::CacheName;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
@@ -19,6 +19,7 @@ use crate::context::Context;
 use crate::format::chain;
 use crate::machine::service;
 use crate::nix::settings::NixSettings;
+use crate::nix::store_path_in;
 use crate::steps::private_builds::{AutoPushToOtherCache, sharing_queue};
 
 /// A task that tells the service's node which builds are reserved, so that the service does not push them.
@@ -93,8 +94,7 @@ async fn send_all(
             _ = &mut stopped => reservations.is_over = true,
             () = sleep(pause) => {}
         }
-        let parse = |path: &String| path.rsplit('/').next()?.parse::<StorePath>().ok();
-        let parsed = begun.iter().filter_map(parse);
+        let parsed = begun.iter().filter_map(|path| store_path_in(path));
         reservations.derivations.extend(parsed);
         begun.clear();
         if let Err(cause) = send(&context, &mut reservations).await
