@@ -1,9 +1,9 @@
 //! Edits users' files while preserving their links, owner and permissions, and writes files with secrets safely.
 
 use std::ffi::OsString;
-use std::fs::{self, File, Metadata, Permissions};
+use std::fs::{self, DirBuilder, File, Metadata, Permissions};
 use std::io::{self, ErrorKind, Write};
-use std::os::unix::fs::{MetadataExt, PermissionsExt, fchown, symlink};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, fchown, symlink};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
@@ -11,6 +11,7 @@ use attic_store::atomic_file::{AtomicFile, PRIVATE_MODE};
 use rustix::fs::{Access, access};
 use rustix::io::Errno;
 use rustix::process::{Pid, geteuid, test_kill_process};
+use tempfile::TempDir;
 
 /// `None` if there is no such file.
 pub(crate) fn read(path: &Path) -> io::Result<Option<Vec<u8>>> {
@@ -57,6 +58,19 @@ pub(crate) fn link(path: &Path, target: &Path) -> io::Result<()> {
     let _ = fs::remove_file(&temporary);
     symlink(target, &temporary)?;
     fs::rename(temporary, path)
+}
+
+/// Creates `dir` and its missing parents, so that only this user can enter them.
+pub(crate) fn create_private_dir(dir: &Path) -> io::Result<()> {
+    DirBuilder::new().recursive(true).mode(0o700).create(dir)
+}
+
+/// Creates a directory with a random name in `parent`, which only this user can enter.
+pub(crate) fn private_temp_dir(parent: &Path, prefix: &str) -> io::Result<TempDir> {
+    tempfile::Builder::new()
+        .prefix(prefix)
+        .permissions(Permissions::from_mode(0o700))
+        .tempdir_in(parent)
 }
 
 /// The accounts that may read a file with a secret.

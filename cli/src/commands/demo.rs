@@ -3,15 +3,12 @@
 //! Every process and file belongs to a value that removes it when dropped. So the demo cleans up in the same way after
 //! a normal end, an error and a signal.
 
-use std::fs::Permissions;
 use std::io::{self, IsTerminal};
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 use std::{env, fmt};
 
 use attic_node_core::api::{CopyShortageCause, JoinRequest};
-use tempfile::TempDir;
 use tokio::signal::unix::{SignalKind, signal};
 
 use self::fetch::ClosureFetcher;
@@ -20,6 +17,7 @@ use self::packages::DemoPackages;
 use self::process::poll_until;
 use crate::args::DemoArgs;
 use crate::exit::{CliError, Result};
+use crate::files::private_temp_dir;
 use crate::format::{bytes, count};
 use crate::nix::Closure;
 use crate::show::path_details::reference_count;
@@ -39,7 +37,8 @@ pub(super) async fn run(ui: &Ui, args: DemoArgs) -> Result<()> {
     }
     let mut stopped = Box::pin(stop_signal());
     let parent = temp_dir();
-    let dir = private_dir(&parent).map_err(CliError::file("create a folder in", parent))?;
+    let dir = private_temp_dir(&parent, "attic-node-demo-")
+        .map_err(CliError::file("create a folder in", parent))?;
     let ([bob, ci], packages) = tokio::select! {
         biased;
         () = &mut stopped => return Err(CliError::DemoInterrupted),
@@ -228,13 +227,6 @@ fn temp_dir() -> PathBuf {
         return usual;
     }
     env::current_dir().unwrap_or(usual)
-}
-
-fn private_dir(parent: &Path) -> io::Result<TempDir> {
-    tempfile::Builder::new()
-        .prefix("attic-node-demo-")
-        .permissions(Permissions::from_mode(0o700))
-        .tempdir_in(parent)
 }
 
 /// Resolves on SIGINT, SIGTERM or SIGHUP. The signals are caught from this call on, not only from the first poll.

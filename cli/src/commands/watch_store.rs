@@ -2,8 +2,7 @@
 
 use std::convert::Infallible;
 use std::env;
-use std::fs::{self, Permissions};
-use std::os::unix::fs::PermissionsExt;
+use std::fs;
 
 use attic_node_core::auto_push::policy::attributes::PushTrigger;
 use attic_node_core::auto_push::policy::fetched::FetchedPathRecords;
@@ -15,6 +14,7 @@ use crate::args::unattended::WatchStoreArgs;
 use crate::commands::watch_store::metrics::{MetricsFileWriter, WatcherStatus};
 use crate::context::Context;
 use crate::exit::{CliError, Result};
+use crate::files::private_temp_dir;
 use crate::format::{chain, count};
 use crate::nix::LocalStore;
 use crate::nix::built::{SEARCH_INTERVAL, StoreMark};
@@ -32,9 +32,7 @@ mod metrics;
 pub(super) async fn run(context: &Context, args: &WatchStoreArgs) -> Result<()> {
     let ui = &context.ui;
     let signals = StopSignals::new();
-    let dir = tempfile::Builder::new()
-        .permissions(Permissions::from_mode(0o700))
-        .tempdir()
+    let dir = private_temp_dir(&env::temp_dir(), ".tmp")
         .map_err(CliError::file("create a directory in", env::temp_dir()))?;
     let queue = PushQueue::new(dir.path());
     let observer = new_observer(ui, args.json, false);

@@ -16,9 +16,8 @@
 
 use std::collections::BTreeSet;
 use std::env;
-use std::fs::{self, DirBuilder, File, Permissions};
+use std::fs::{self, File};
 use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -80,13 +79,9 @@ impl PerRunQueues {
     /// Creates and locks a run in `runs`. The words of `destination` identify where its paths may go.
     pub(crate) fn begin(runs: &Path, destination: &[&str]) -> Result<(Self, RunLock)> {
         let hash = blake3::hash(destination.join("\n").as_bytes()).to_hex();
-        let made = DirBuilder::new().recursive(true).mode(0o700).create(runs);
-        made.map_err(CliError::file("create", runs))?;
+        files::create_private_dir(runs).map_err(CliError::file("create", runs))?;
         // The directory is made under a name with a leading dot, which other runs skip, and renamed once it is locked.
-        let draft = tempfile::Builder::new()
-            .prefix(".")
-            .permissions(Permissions::from_mode(0o700))
-            .tempdir_in(runs)
+        let draft = files::private_temp_dir(runs, ".")
             .map_err(CliError::file("create a directory in", runs))?;
         let run = Self::at(draft.path());
         run.seen.create()?;

@@ -1,9 +1,7 @@
 //! `queue hook`: writes Nix's post-build-hook script, which queues each build's outputs for `queue run` to push.
 
 use std::env;
-use std::fs::DirBuilder;
 use std::io;
-use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use attic_node_core::config::nix_conf::syntax::is_value;
@@ -11,6 +9,7 @@ use attic_node_core::config::nix_conf::syntax::is_value;
 use crate::args::unattended::WriteHookScriptArgs;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
+use crate::files::create_private_dir;
 use crate::machine::conf::{SystemConfKind, sudo_user};
 use crate::machine::hook::{self, script};
 use crate::nix::settings::NixSettings;
@@ -100,8 +99,7 @@ fn stable_program_path() -> Result<PathBuf> {
 /// Creates the data directory if no node has run yet.
 fn make_parent(dir: &Path) -> Result<()> {
     let parent = dir.parent().unwrap_or(dir);
-    let made = DirBuilder::new().recursive(true).mode(0o700).create(parent);
-    made.map_err(CliError::file("create", parent))
+    create_private_dir(parent).map_err(CliError::file("create", parent))
 }
 
 fn absolute(path: &Path) -> Result<PathBuf> {

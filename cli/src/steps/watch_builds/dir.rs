@@ -4,9 +4,9 @@
 //! A process may outlive the command, and Nix must go on working for it. So the directory stays for as long as the
 //! environment of any process names it.
 
-use std::fs::{self, DirBuilder, File, Permissions};
+use std::fs::{self, File, Permissions};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use rustix::fs::{Access, access};
 use rustix::process::geteuid;
 
 use crate::exit::{CliError, Result};
-use crate::files::is_foreign_to_root;
+use crate::files::{create_private_dir, is_foreign_to_root, private_temp_dir};
 use crate::nix::LocalStore;
 use crate::unattended::run::state_home;
 
@@ -40,12 +40,8 @@ impl HookOrSocketDir {
     fn create_in(private: &Path) -> Result<Self> {
         let all = private.join("exec");
         let make = || {
-            DirBuilder::new().recursive(true).mode(0o700).create(&all)?;
-            let mut builder = tempfile::Builder::new();
-            builder
-                .prefix("")
-                .permissions(Permissions::from_mode(0o700));
-            let dir = builder.tempdir_in(&all)?.keep();
+            create_private_dir(&all)?;
+            let dir = private_temp_dir(&all, "")?.keep();
             let lock = File::open(&dir)?;
             let _ = lock.try_lock();
             Ok(Self { dir, lock })
@@ -93,7 +89,7 @@ fn make_private(dir: &Path) -> bool {
     if is_foreign_to_root(dir) {
         return false;
     }
-    let created = DirBuilder::new().recursive(true).mode(0o700).create(dir);
+    let created = create_private_dir(dir);
     let is_own = |found: fs::Metadata| found.is_dir() && found.uid() == geteuid().as_raw();
     created.is_ok()
         && dir.symlink_metadata().is_ok_and(is_own)
