@@ -93,8 +93,7 @@ impl LoginsFile {
 }
 
 /// The part of `NAME:CACHE` before the colon.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(try_from = "String")]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct LoginName(String);
 
 impl FromStr for LoginName {
@@ -114,13 +113,7 @@ impl FromStr for LoginName {
     }
 }
 
-impl TryFrom<String> for LoginName {
-    type Error = &'static str;
-
-    fn try_from(text: String) -> Result<Self, &'static str> {
-        text.parse()
-    }
-}
+attic_store::serde_as_text!(LoginName, "a string");
 
 impl Display for LoginName {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {

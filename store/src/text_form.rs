@@ -30,6 +30,7 @@ macro_rules! byte_accessors {
 }
 
 /// Implements `Serialize` and `Deserialize` through `Display` and `FromStr`.
+#[macro_export]
 macro_rules! serde_as_text {
     ($type:ty, $expecting:literal) => {
         impl serde::Serialize for $type {

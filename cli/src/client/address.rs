@@ -8,14 +8,12 @@ use std::str::FromStr;
 use attic_store::cache_name::CacheName;
 use reqwest::Url;
 use reqwest::header::HeaderValue;
-use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::nix_conf::is_same_cache;
 
 /// A node's address: `http://host[:port][/path]`, without a trailing slash, or `unix:/path`.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(try_from = "String", into = "String")]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Endpoint(EndpointAddress);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -119,19 +117,7 @@ impl FromStr for Endpoint {
     }
 }
 
-impl TryFrom<String> for Endpoint {
-    type Error = EndpointError;
-
-    fn try_from(text: String) -> Result<Self, EndpointError> {
-        text.parse()
-    }
-}
-
-impl From<Endpoint> for String {
-    fn from(endpoint: Endpoint) -> String {
-        endpoint.to_string()
-    }
-}
+attic_store::serde_as_text!(Endpoint, "a string");
 
 impl Display for Endpoint {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
