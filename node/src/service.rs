@@ -48,7 +48,7 @@ use crate::service::state::push_sessions::PushSessionTable;
 use crate::service::state::recent_pushes::RecentPushes;
 use crate::service::state::upstream_downloads::UpstreamCopyQueue;
 use crate::sys::clock::unix_now;
-use crate::sys::expiring_map::{ExpiringMap, expiring_map};
+use crate::sys::expiring_map::ExpiringSet;
 use crate::sys::task::blocking;
 use crate::sys::worker::WorkerFailures;
 
@@ -92,7 +92,7 @@ pub(crate) struct Services {
     pub(crate) push_log: SubjectPushLog,
     /// An upload announces its closure to the cluster again, in case a member has removed a part. These paths were
     /// announced recently and are skipped. The key is the cache's local id and the path's hash.
-    pub(crate) recently_announced: Mutex<ExpiringMap<(u32, StorePathHash), ()>>,
+    pub(crate) recently_announced: ExpiringSet<(u32, StorePathHash)>,
     /// Held while the node enters or leaves a cluster.
     pub(crate) membership: Arc<tokio::sync::Mutex<()>>,
     /// Cancelled to end the waits of all joins that have begun so far.
@@ -151,7 +151,7 @@ impl Services {
             tokens,
             oidc_providers: OidcProviders::new(&config.oidc, config.proxies()),
             push_log: SubjectPushLog::new(local.data.pushers()),
-            recently_announced: Mutex::new(expiring_map(REANNOUNCE_INTERVAL, ANNOUNCED_MAX)),
+            recently_announced: ExpiringSet::new(REANNOUNCE_INTERVAL, ANNOUNCED_MAX),
             membership: Arc::default(),
             join_waits: Mutex::default(),
             unapplied: Mutex::default(),

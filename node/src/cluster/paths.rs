@@ -3,14 +3,13 @@
 //! - [`announce`] writes the records of paths, and [`outbox`] keeps them across a crash until then. [`flush`] waits
 //!   until peers have them. [`attachments`] and [`debug_links`] announce build logs, realisations and debug links.
 //! - [`planner`] decides what to do with each stored path, from the state that [`inspector`] gathers. [`queue`] has the
-//!   paths to plan again, and [`expected_records`] those whose record is still on its way.
+//!   paths to plan again.
 //! - [`promises`] tracks this node's promises. [`retention`] pins and expires paths, and [`sole_copies`] finds those
 //!   that no other member has.
 
 pub(crate) mod announce;
 pub(crate) mod attachments;
 pub(crate) mod debug_links;
-pub(crate) mod expected_records;
 pub(crate) mod flush;
 pub(crate) mod inspector;
 pub(crate) mod outbox;

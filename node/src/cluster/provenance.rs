@@ -18,20 +18,19 @@
 //! the node has another private cache.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use attic_p2p::ids::{CacheId, ManifestId, NodeId, RecordId};
 use attic_p2p::record::{NarTag, OriginalPush, PathRecord};
 use attic_p2p::wire::ChunkedNarId;
 use attic_store::{PathInfo, TrustedKeys};
-use parking_lot::Mutex;
 
 use crate::caches::Cache;
 use crate::caches::announced_nar::AnnouncedNar;
 use crate::cluster::context::ClusterContext;
 use crate::directory::view::key_of;
 use crate::local_node::LocalNode;
-use crate::sys::expiring_map::{ExpiringMap, expiring_map};
+use crate::sys::expiring_map::ExpiringSet;
 
 /// Decides which chunks a peer may download from this node. `serve_peers/chunks.rs` consults it.
 pub(crate) trait PeerAccessControl: Send + Sync + 'static {
@@ -55,19 +54,18 @@ pub(crate) enum PeerChunkAccess {
 pub(crate) struct NarProvenance {
     context: ClusterContext,
     /// NARs recently supplied for a cache. Their paths may not be stored yet.
-    supplied: Mutex<ExpiringMap<ChunkedNarId, ()>>,
+    supplied: ExpiringSet<ChunkedNarId>,
 }
 
 impl NarProvenance {
     pub(crate) fn new(context: ClusterContext) -> Self {
-        let supplied = Mutex::new(expiring_map(SUPPLIED_TTL, SUPPLIED_MAX));
+        let supplied = ExpiringSet::new(SUPPLIED_TTL, SUPPLIED_MAX);
         Self { context, supplied }
     }
 
     /// Records that a NAR was fetched for a cache, or written to the bucket for it by a keeper.
     pub(crate) fn mark_supplied(&self, object: ChunkedNarId) {
-        // The 1 is the entry's weight, so `SUPPLIED_MAX` limits the number of entries.
-        self.supplied.lock().insert(object, (), 1, Instant::now());
+        self.supplied.insert(object);
     }
 
     /// Lets the caches read the NARs of the records that a keeper's journal names as `written`. The keeper declares
@@ -86,7 +84,7 @@ impl NarProvenance {
     }
 
     pub(crate) fn was_supplied(&self, object: &ChunkedNarId) -> bool {
-        self.supplied.lock().find(object, Instant::now()).is_some()
+        self.supplied.contains(object)
     }
 
     /// Returns whether local and bucket chunks may be used to assemble the announced NAR. This call blocks.

@@ -18,7 +18,7 @@ use parking_lot::{MappedMutexGuard, Mutex, MutexGuard};
 
 use crate::bucket::SharedBucket;
 use crate::directory::log::LogFiles;
-use crate::sys::expiring_map::{ExpiringMap, expiring_map};
+use crate::sys::expiring_map::ExpiringSet;
 use crate::sys::log::chain;
 
 mod bucket;
@@ -40,7 +40,7 @@ pub(crate) struct DirectoryView {
     /// The cluster's S3 bucket. It is `None` on a member without access to it.
     bucket: Option<Arc<SharedBucket>>,
     /// The paths that this node is removing, and that the directory may still have.
-    hidden: Arc<Mutex<ExpiringMap<PathKey, ()>>>,
+    hidden: Arc<ExpiringSet<PathKey>>,
     pub(crate) me: NodeId,
 }
 
@@ -69,7 +69,7 @@ impl DirectoryView {
             replica,
             sync_lock: Arc::default(),
             bucket,
-            hidden: Arc::new(Mutex::new(expiring_map(HIDDEN_TTL, HIDDEN_MAX))),
+            hidden: Arc::new(ExpiringSet::new(HIDDEN_TTL, HIDDEN_MAX)),
             me,
         }
     }

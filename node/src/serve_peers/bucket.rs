@@ -7,18 +7,17 @@
 //! A NAR is read 1 MiB at a time, which is slow from a far bucket.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use attic_p2p::ids::NodeId;
 use attic_p2p::wire::ChunkedNarId;
-use parking_lot::Mutex;
 
 use crate::bucket::SharedBucket;
 use crate::caches::announced_nar::AnnouncedNar;
 use crate::cluster::exchange::bucket::BucketChunkSource;
 use crate::cluster::member::Member;
 use crate::cluster::network::query::BucketServeRequest;
-use crate::sys::expiring_map::{ExpiringMap, expiring_map};
+use crate::sys::expiring_map::ExpiringSet;
 use crate::sys::task::blocking;
 
 /// Remembers the NARs in the bucket that members have requested, so that the chunk server may read them.
@@ -26,7 +25,7 @@ pub(crate) struct BucketNarOffers {
     member: Arc<Member>,
     bucket: Arc<SharedBucket>,
     chunks: Arc<BucketChunkSource>,
-    offered: Mutex<ExpiringMap<ChunkedNarId, ()>>,
+    offered: ExpiringSet<ChunkedNarId>,
 }
 
 impl BucketNarOffers {
@@ -36,7 +35,7 @@ impl BucketNarOffers {
             member: Arc::clone(member),
             bucket: Arc::clone(bucket),
             chunks: Arc::new(chunks),
-            offered: Mutex::new(expiring_map(OFFERED_FOR, OFFERED_MAX)),
+            offered: ExpiringSet::new(OFFERED_FOR, OFFERED_MAX),
         })
     }
 
@@ -50,21 +49,16 @@ impl BucketNarOffers {
         if !self.bucket.can_deliver(nar.manifest, deadline).await {
             return false;
         }
-        let now = Instant::now();
-        // Each entry weighs 1, so only their number is limited.
-        self.offered.lock().insert(nar.object(), (), 1, now);
+        self.offered.insert(nar.object());
         true
     }
 
     /// Returns the reader for a NAR that is offered. Each use extends the offer.
     pub(super) fn offered_source(&self, object: ChunkedNarId) -> Option<Arc<BucketChunkSource>> {
-        let now = Instant::now();
-        let mut offered = self.offered.lock();
-        offered.find(&object, now)?;
-        if !self.bucket.is_reachable() {
+        if !self.offered.contains(&object) || !self.bucket.is_reachable() {
             return None;
         }
-        offered.insert(object, (), 1, now);
+        self.offered.insert(object);
         Some(Arc::clone(&self.chunks))
     }
 

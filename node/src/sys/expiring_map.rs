@@ -1,11 +1,12 @@
-//! A map with limits on its length, its total weight and the age of its entries. The caller passes in the time.
+//! A map with limits on its length, its total weight and the age of its entries, and a set that is built on it.
 
 use std::hash::{Hash, RandomState};
 use std::time::{Duration, Instant};
 
 use hashlink::LinkedHashMap;
+use parking_lot::Mutex;
 
-/// A map whose entries expire. When full, it evicts the oldest.
+/// A map whose entries expire. When full, it evicts the oldest. The caller passes in the time.
 pub(crate) struct ExpiringMap<K, V> {
     /// Oldest first. Clients choose the keys, so this needs the standard hasher, which resists collisions.
     entries: LinkedHashMap<K, ExpiringEntry<V>, RandomState>,
@@ -90,6 +91,33 @@ impl<K: Eq + Hash, V> ExpiringMap<K, V> {
         if let Some((_, entry)) = self.entries.pop_front() {
             self.weight -= entry.weight;
         }
+    }
+}
+
+/// A set whose keys expire, which threads can share. When full, it evicts the oldest. It reads the clock itself.
+pub(crate) struct ExpiringSet<K>(Mutex<ExpiringMap<K, ()>>);
+
+impl<K: Eq + Hash> ExpiringSet<K> {
+    pub(crate) fn new(ttl: Duration, len_max: usize) -> Self {
+        Self(Mutex::new(expiring_map(ttl, len_max)))
+    }
+
+    /// Adds a key, or restarts its time.
+    pub(crate) fn insert(&self, key: K) {
+        self.0.lock().insert(key, (), 1, Instant::now());
+    }
+
+    pub(crate) fn contains(&self, key: &K) -> bool {
+        self.0.lock().find(key, Instant::now()).is_some()
+    }
+
+    pub(crate) fn remove(&self, key: &K) {
+        self.0.lock().remove(key);
+    }
+
+    pub(crate) fn clear(&self) {
+        let mut map = self.0.lock();
+        *map = ExpiringMap::new(map.limits);
     }
 }
 

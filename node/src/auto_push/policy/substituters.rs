@@ -6,17 +6,16 @@
 
 use std::collections::BTreeSet;
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use attic_store::http_client::ProxySettings;
 use attic_store::{NarHash, NarInfo, PathInfo, StoreDir, StorePathHash};
 use futures::stream::{self, FuturesUnordered, StreamExt};
-use parking_lot::Mutex;
 use url::{Host, Url};
 
 use crate::config::nix_conf::{host_of_key, known_substituters};
 use crate::config::value::is_http;
-use crate::sys::expiring_map::{ExpiringMap, expiring_map};
+use crate::sys::expiring_map::ExpiringSet;
 use crate::sys::http_client::DownloadClient;
 use crate::sys::tls::client_config;
 
@@ -32,10 +31,10 @@ pub enum OpenAccess {
 /// Sends the requests, and remembers the answers, since most builds of a machine share their inputs.
 pub struct AnonymousClient {
     proxies: ProxySettings,
-    served: Mutex<ExpiringMap<(StorePathHash, NarHash), ()>>,
-    refused: Mutex<ExpiringMap<(StorePathHash, NarHash), ()>>,
+    served: ExpiringSet<(StorePathHash, NarHash)>,
+    refused: ExpiringSet<(StorePathHash, NarHash)>,
     /// The caches that are not asked for a while, so that each batch of builds does not wait for them again.
-    silent: Mutex<ExpiringMap<Url, ()>>,
+    silent: ExpiringSet<Url>,
 }
 
 /// The outcome of asking all caches for one path.
@@ -45,21 +44,20 @@ impl AnonymousClient {
     pub fn new(proxies: ProxySettings) -> Self {
         Self {
             proxies,
-            served: Mutex::new(expiring_map(SERVED_TTL, ANSWERS_MAX)),
-            refused: Mutex::new(expiring_map(RETRY_AFTER, ANSWERS_MAX)),
-            silent: Mutex::new(expiring_map(RETRY_AFTER, ANSWERS_MAX)),
+            served: ExpiringSet::new(SERVED_TTL, ANSWERS_MAX),
+            refused: ExpiringSet::new(RETRY_AFTER, ANSWERS_MAX),
+            silent: ExpiringSet::new(RETRY_AFTER, ANSWERS_MAX),
         }
     }
 
     /// Finds for each path whether some cache serves these contents.
     pub(super) fn access_to(&self, paths: &[PathInfo], store_dir: &StoreDir) -> Vec<OpenAccess> {
         let key = |info: &PathInfo| (*info.path.hash(), info.nar_hash);
-        let now = Instant::now();
         let remembered = |info: &PathInfo| {
-            if self.served.lock().find(&key(info), now).is_some() {
+            if self.served.contains(&key(info)) {
                 return Some(OpenAccess::Served);
             }
-            let is_refused = self.refused.lock().find(&key(info), now).is_some();
+            let is_refused = self.refused.contains(&key(info));
             is_refused.then_some(OpenAccess::Refused)
         };
         let known: Vec<Option<OpenAccess>> = paths.iter().map(remembered).collect();
@@ -74,7 +72,7 @@ impl AnonymousClient {
                 Err(None) => (&self.refused, OpenAccess::Refused),
                 Err(Some(cache)) => return OpenAccess::Unanswered(cache),
             };
-            memory.lock().insert(key(info), (), 1, Instant::now());
+            memory.insert(key(info));
             access
         });
         let all = known.into_iter();
@@ -184,7 +182,7 @@ impl AnonymousClient {
         cache: &Url,
         info: &PathInfo,
     ) -> Option<Vec<u8>> {
-        if self.silent.lock().find(cache, Instant::now()).is_some() {
+        if self.silent.contains(cache) {
             return None;
         }
         let url = cache.join(&format!("{}.narinfo", info.path.hash())).ok()?;
@@ -194,8 +192,7 @@ impl AnonymousClient {
             Ok(Err(error)) if !error.is_transient() => return Some(Vec::new()),
             Ok(Err(_)) | Err(_) => {}
         }
-        let mut silent = self.silent.lock();
-        silent.insert(cache.clone(), (), 1, Instant::now());
+        self.silent.insert(cache.clone());
         None
     }
 }

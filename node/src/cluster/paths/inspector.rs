@@ -20,11 +20,11 @@ use crate::cluster::membership::members::now;
 use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::paths::announce::PathAnnouncer;
 use crate::cluster::paths::attachments::AttachmentTracker;
-use crate::cluster::paths::expected_records::PathsAwaitingRecord;
 use crate::cluster::paths::promises::PromiseLedger;
 use crate::cluster::paths::retention::{PathRetention, RetentionReason};
 use crate::cluster::replica::change_error::LogChangeError;
 use crate::directory::view::PathKey;
+use crate::sys::expiring_map::ExpiringSet;
 
 /// Builds the [`PathPlanInputs`] for a batch of paths of one cache. It blocks on the disk, and changes nothing.
 pub(crate) struct PathInspector<'a> {
@@ -33,7 +33,7 @@ pub(crate) struct PathInspector<'a> {
     pub(crate) announcer: &'a PathAnnouncer,
     pub(crate) attachments: &'a AttachmentTracker,
     pub(crate) retention: &'a PathRetention,
-    pub(crate) expected_records: &'a PathsAwaitingRecord,
+    pub(crate) expected_records: &'a ExpiringSet<PathKey>,
     pub(crate) cache: &'a SharedCache,
     pub(crate) members: CacheMembers,
     pub(crate) is_cache_known: bool,
@@ -168,8 +168,8 @@ fn left_at(cache: &SharedCache) -> Option<u64> {
 /// Returns whether a stored path's record is on its way: from this node, or from the member that sent or signed it.
 pub(super) fn is_awaiting_record(
     announcer: &PathAnnouncer,
-    expected_records: &PathsAwaitingRecord,
+    expected_records: &ExpiringSet<PathKey>,
     path: PathKey,
 ) -> bool {
-    announcer.is_pending(path.0, &path.1) || expected_records.contains(path)
+    announcer.is_pending(path.0, &path.1) || expected_records.contains(&path)
 }

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use attic_p2p::copies::{PathAction, PlanTrigger, SweepDepth, plan};
 use attic_p2p::ids::CacheId;
@@ -21,12 +22,12 @@ use crate::cluster::context::ClusterContext;
 use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::paths::announce::PathAnnouncer;
 use crate::cluster::paths::attachments::AttachmentTracker;
-use crate::cluster::paths::expected_records::PathsAwaitingRecord;
 use crate::cluster::paths::inspector::{PathInspector, is_awaiting_record};
 use crate::cluster::paths::promises::PromiseLedger;
 use crate::cluster::paths::retention::{PathRetention, RetentionReason};
 use crate::cluster::replica::change_error::LogChangeError;
 use crate::directory::view::PathKey;
+use crate::sys::expiring_map::ExpiringSet;
 use crate::sys::log::chain;
 
 /// Brings this node's stored paths into line with the cluster's directory. It is called when records change
@@ -39,7 +40,8 @@ pub(crate) struct PathPlanner {
     promises: Arc<PromiseLedger>,
     announcer: Arc<PathAnnouncer>,
     /// Paths that were downloaded before their records arrived. They are not deleted for lack of a record for a while.
-    pub(crate) expected_records: PathsAwaitingRecord,
+    /// A path must be added before it is stored.
+    pub(crate) expected_records: ExpiringSet<PathKey>,
     attachments: Arc<AttachmentTracker>,
     retention: Arc<PathRetention>,
     /// The paths whose last plan was [`PathAction::ReportUnrecorded`]: they have no record, and this node may add none.
@@ -66,7 +68,7 @@ impl PathPlanner {
         Self {
             context,
             promises,
-            expected_records: PathsAwaitingRecord::default(),
+            expected_records: ExpiringSet::new(EXPECTED_TTL, EXPECTED_MAX),
             unrecorded: Mutex::default(),
             announcer,
             attachments,
@@ -83,7 +85,7 @@ impl PathPlanner {
             // A push or a repeat that has raced with a removal leaves a stale record.
             self.announcer.finish_removal(id, hash);
             self.announcer.clear_if_logged(id, hash);
-            self.expected_records.remove((id, *hash));
+            self.expected_records.remove(&(id, *hash));
         }
         let remaining = self.act(id, &pushed, PlanTrigger::Change);
         self.enqueue(id, remaining, AnnounceCause::Pushed);
@@ -364,3 +366,6 @@ fn paths_to_announce(actions: &DeferredActions) -> Vec<StorePathHash> {
         .map(|(hash, _)| *hash)
         .collect()
 }
+
+const EXPECTED_TTL: Duration = Duration::from_secs(10 * 60);
+const EXPECTED_MAX: usize = 16_384;

@@ -2,7 +2,6 @@
 //! several records, and a removal lists the ids of all of them.
 
 use std::collections::BTreeSet;
-use std::time::Instant;
 
 use attic_p2p::directory::{PathRetentionInfo, RenewalOfRemovedPush};
 use attic_p2p::ids::{CacheId, RecordId};
@@ -74,20 +73,17 @@ impl DirectoryView {
     /// Keeps paths that this node is removing from being fetched. They are listed until the directory has the removal,
     /// so that one that has failed can be repeated.
     pub(crate) fn hide(&self, cache: CacheId, hashes: &[StorePathHash]) {
-        let now = Instant::now();
-        let mut hidden = self.hidden.lock();
         for hash in hashes {
-            hidden.insert((cache, *hash), (), 1, now);
+            self.hidden.insert((cache, *hash));
         }
     }
 
     pub(crate) fn stop_hiding(&self, key: PathKey) {
-        self.hidden.lock().remove(&key);
+        self.hidden.remove(&key);
     }
 
     pub(crate) fn is_hidden(&self, cache: CacheId, hash: &StorePathHash) -> bool {
-        let hidden = self.hidden.lock();
-        hidden.find(&(cache, *hash), Instant::now()).is_some()
+        self.hidden.contains(&(cache, *hash))
     }
 
     /// Returns the tombstone to write for a path whose removal has left none, as in logs of 0.2.0 or older.

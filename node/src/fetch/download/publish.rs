@@ -96,11 +96,11 @@ fn add_replica(
     }
     if !is_announced {
         // Only a query has found the record, so the planner must spare the path until gossip brings it. The wait ends
-        // if the view has a record or a removal on request by now. Checking after the `add` misses none in between.
-        planner.expected_records.add((id, *hash));
+        // if the view has a record or a removal on request by now. Checking after the `insert` misses none in between.
+        planner.expected_records.insert((id, *hash));
         let status = view.status((id, *hash), nar, record.pushed_at());
         if !matches!(status, PathStatus::Unrecorded | PathStatus::Expired) {
-            planner.expected_records.remove((id, *hash));
+            planner.expected_records.remove(&(id, *hash));
         }
     }
     let times = PushAndUseTimes {

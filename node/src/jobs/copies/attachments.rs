@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use attic_p2p::copies::{KeepReply, SearchGoal};
 use attic_p2p::ids::{CacheId, NodeId};
@@ -24,7 +24,7 @@ use crate::cluster::network::request::FetchBlob;
 use crate::cluster::replica::change_error::{LogChangeError, log_failure};
 use crate::directory::view::PathKey;
 use crate::jobs::copies::requester::{begin_searches, run_searches};
-use crate::sys::expiring_map::{ExpiringMap, expiring_map};
+use crate::sys::expiring_map::ExpiringSet;
 
 /// Fetches attachments and hands them over. A fetch is either planned by this node, for a path that it keeps, or
 /// requested by a member that is giving up its copy. Only bytes that match an announced record are stored.
@@ -38,7 +38,7 @@ pub(crate) struct AttachmentCopier {
     /// The attachments that are being fetched on a member's request, each as its path and its key (name in the cache).
     requested: Mutex<BTreeSet<(PathKey, String)>>,
     /// The attachments whose fetch has failed. They are declined for a while, so the requester tries another member.
-    failed: Mutex<ExpiringMap<(PathKey, String), ()>>,
+    failed: ExpiringSet<(PathKey, String)>,
 }
 
 /// An attachment that no member has taken over.
@@ -56,7 +56,7 @@ impl AttachmentCopier {
             planned: Mutex::default(),
             planned_fetches: Semaphore::new(FETCHES_MAX),
             requested: Mutex::default(),
-            failed: Mutex::new(expiring_map(FAILED_TTL, REQUESTED_MAX)),
+            failed: ExpiringSet::new(FAILED_TTL, REQUESTED_MAX),
         }
     }
 
@@ -318,7 +318,7 @@ impl AttachmentCopier {
             return Ok(KeepReply::Promised);
         }
         let item = ((cache.id, hash), key);
-        if self.failed.lock().find(&item, Instant::now()).is_some() {
+        if self.failed.contains(&item) {
             return Ok(KeepReply::Declined);
         }
         let mut requested = self.requested.lock();
@@ -327,8 +327,7 @@ impl AttachmentCopier {
             let cache = cache.clone();
             self.member.context.tasks.spawn(async move {
                 if !copier.fetch(&cache, records, &[from]).await {
-                    let mut failed = copier.failed.lock();
-                    failed.insert(item.clone(), (), 1, Instant::now());
+                    copier.failed.insert(item.clone());
                 }
                 copier.requested.lock().remove(&item);
             });

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use crate::cluster::context::ClusterContext;
 use crate::cluster::network::nix_store_query::{NixStoreReply, encode_paths, path_weight};
 use crate::cluster::requests::nix_store_access::paths_offered_to;
-use crate::sys::expiring_map::{ExpiringMap, MapLimits, expiring_map};
+use crate::sys::expiring_map::{ExpiringMap, ExpiringSet, MapLimits, expiring_map};
 use crate::sys::task::blocking;
 
 /// Replies to the narinfo queries for the `NixStoreProvider`. It returns only paths that are offered to the member.
@@ -22,8 +22,8 @@ pub(super) struct NarinfoResponder {
     /// Caches successful access checks, which would otherwise repeat for each piece of a NAR that is fetched.
     grants: Mutex<ExpiringMap<PathAccessKey, Arc<PathInfo>>>,
     /// The narinfos that were sent lately. `add_references` skips them, so only an explicit request gets them again.
-    sent: Mutex<ExpiringMap<PathAccessKey, ()>>,
-    /// The replies that are being prepared. In this map and in `sent`, each entry is inserted with a weight of 1.
+    sent: ExpiringSet<PathAccessKey>,
+    /// The replies that are being prepared. Each entry has a weight of 1.
     pending: Mutex<ExpiringMap<NarinfosRequest, Shared<BoxFuture<'static, NixStoreReply>>>>,
 }
 
@@ -41,7 +41,7 @@ impl NarinfoResponder {
         Self {
             context,
             grants: Mutex::new(ExpiringMap::new(GRANTS)),
-            sent: Mutex::new(expiring_map(SENT_FOR, GRANTS.len_max)),
+            sent: ExpiringSet::new(SENT_FOR, GRANTS.len_max),
             pending: Mutex::new(expiring_map(PENDING_FOR, PENDING_MAX)),
         }
     }
@@ -74,10 +74,9 @@ impl NarinfoResponder {
     fn read(&self, request: &NarinfosRequest) -> NixStoreReply {
         let mut paths = self.find_all_allowed(request.member, request.cache, &request.hashes);
         self.add_references(request, &mut paths);
-        let now = Instant::now();
         for info in &paths {
             let key = (request.member, request.cache, *info.path.hash());
-            self.sent.lock().insert(key, (), 1, now);
+            self.sent.insert(key);
         }
         let paths: Vec<&PathInfo> = paths.iter().map(Arc::as_ref).collect();
         encode_paths(&paths).map_or(NixStoreReply::Unavailable, NixStoreReply::Bytes)
@@ -87,8 +86,7 @@ impl NarinfoResponder {
     /// the references of a withheld path are not followed. This blocks the thread.
     fn add_references(&self, request: &NarinfosRequest, paths: &mut Vec<Arc<PathInfo>>) {
         let NarinfosRequest { member, cache, .. } = *request;
-        let now = Instant::now();
-        let was_sent = |hash| self.sent.lock().find(&(member, cache, hash), now).is_some();
+        let was_sent = |hash| self.sent.contains(&(member, cache, hash));
         let mut seen: HashSet<_> = request.hashes.iter().copied().collect();
         let mut weight_left = REFERENCES_WEIGHT_MAX;
         let mut reads_left = REFERENCES_MAX;

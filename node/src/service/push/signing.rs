@@ -300,7 +300,9 @@ impl RemoteSigningJob {
                 used_at: unix_now(),
             };
             let planner = &cluster.member.planner;
-            planner.expected_records.add((cache.id, *info.path.hash()));
+            planner
+                .expected_records
+                .insert((cache.id, *info.path.hash()));
             if publisher.keep(&cache, info, (times, Some(&push)), |_| true)? {
                 cluster.member.announcer.announce_nar(&cache, &nar);
             }

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::io::Read;
 use std::sync::Arc;
-use std::time::Instant;
 
 use attic_store::record::UploadName;
 use attic_store::{FileHash, ImportError, NarHash, NarInfo, Sha256, StorePathHash};
@@ -121,13 +120,12 @@ fn reannounce_references(
     if cache.settings.shared_as.is_none() {
         return Ok(());
     }
-    let now = Instant::now();
-    let recent = || services.recently_announced.lock();
+    let recent = &services.recently_announced;
     let mut seen = BTreeSet::from([path]);
     let mut left = references;
     let mut due = Vec::new();
     while let Some(hash) = left.pop() {
-        if !seen.insert(hash) || recent().find(&(cache.serial, hash), now).is_some() {
+        if !seen.insert(hash) || recent.contains(&(cache.serial, hash)) {
             continue;
         }
         if let Some(row) = services.local.store.path(&cache.name, &hash)? {
@@ -139,7 +137,7 @@ fn reannounce_references(
         push.reannounce(&due, due.iter().copied().collect())?;
     }
     for hash in due.into_iter().chain([path]) {
-        recent().insert((cache.serial, hash), (), 1, now);
+        recent.insert((cache.serial, hash));
     }
     Ok(())
 }

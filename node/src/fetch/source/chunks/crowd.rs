@@ -5,25 +5,24 @@
 //! far: this node first queries its neighbours, and waits to hear which sections they intend to fetch.
 
 use std::ops::Range;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use attic_p2p::fetch::SourceTier;
 use attic_p2p::ids::NodeId;
-use parking_lot::Mutex;
 
 use crate::caches::announced_nar::AnnouncedNar;
-use crate::sys::expiring_map::{ExpiringMap, expiring_map};
+use crate::sys::expiring_map::ExpiringSet;
 
 /// The holders that have lately had a crowd, for any NAR.
-pub(super) struct CrowdedHolders(Mutex<ExpiringMap<NodeId, ()>>);
+pub(super) struct CrowdedHolders(ExpiringSet<NodeId>);
 
 impl CrowdedHolders {
     pub(super) fn new() -> Self {
-        Self(Mutex::new(expiring_map(CROWDED_FOR, CROWDED_MAX)))
+        Self(ExpiringSet::new(CROWDED_FOR, CROWDED_MAX))
     }
 
     pub(super) fn add(&self, holder: NodeId) {
-        self.0.lock().insert(holder, (), 1, Instant::now());
+        self.0.insert(holder);
     }
 
     /// For a small NAR, changes the tier of crowded holders from `Lan` to `Crowded`, which is far.
@@ -32,9 +31,8 @@ impl CrowdedHolders {
         if !SMALL_LEN.contains(&len) {
             return;
         }
-        let crowded = self.0.lock();
         for (node, tier) in holders {
-            if *tier == SourceTier::Lan && crowded.find(node, Instant::now()).is_some() {
+            if *tier == SourceTier::Lan && self.0.contains(node) {
                 *tier = SourceTier::Crowded;
             }
         }

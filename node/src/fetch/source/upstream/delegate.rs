@@ -8,14 +8,13 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use attic_p2p::fetch::SourceTier;
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::placement::rank;
 use attic_p2p::record::CopyPolicy;
 use attic_store::PathInfo;
-use parking_lot::Mutex;
 use tokio::sync::mpsc::Sender;
 use tokio::time::timeout;
 
@@ -26,14 +25,14 @@ use crate::cluster::requests::pull::{NarPullParams, PullTimeLimits};
 use crate::directory::events::ClusterEvent;
 use crate::fetch::download::publish::{PathToPublish, PublicationKind};
 use crate::sys::clock::unix_now;
-use crate::sys::expiring_map::{ExpiringMap, expiring_map};
+use crate::sys::expiring_map::ExpiringSet;
 use crate::sys::pipe::PipeMessage;
 
 /// Chooses the delegates for each upstream transfer. It exists only while the node is in a cluster.
 pub(crate) struct DelegateFinder {
     member: Arc<Member>,
     /// The peers that are skipped for a cache, because they have no upstream for it or failed to deliver.
-    skipped: Mutex<ExpiringMap<(NodeId, CacheId), ()>>,
+    skipped: ExpiringSet<(NodeId, CacheId)>,
 }
 
 /// A peer to try before the upstreams.
@@ -49,7 +48,7 @@ impl DelegateFinder {
     pub(crate) fn new(member: Arc<Member>) -> Self {
         Self {
             member,
-            skipped: Mutex::new(expiring_map(SKIPPED_FOR, SKIPPED_MAX)),
+            skipped: ExpiringSet::new(SKIPPED_FOR, SKIPPED_MAX),
         }
     }
 
@@ -77,13 +76,9 @@ impl DelegateFinder {
             (cannot_sign, takes_no_copies, is_wireless)
         });
         let above = ranked.into_iter().take_while(|node| *node != context.me);
-        let skipped = self.skipped.lock();
-        let now = Instant::now();
         above
             .take(DELEGATES_MAX)
-            .filter(|node| {
-                context.is_reachable(*node) && skipped.find(&(*node, cache), now).is_none()
-            })
+            .filter(|node| context.is_reachable(*node) && !self.skipped.contains(&(*node, cache)))
             .map(|node| DownloadDelegate {
                 finder: Arc::clone(self),
                 node,
@@ -131,8 +126,7 @@ impl DownloadDelegate {
         if !self.finder.member.context.is_reachable(self.node) {
             return;
         }
-        let mut skipped = self.finder.skipped.lock();
-        skipped.insert((self.node, self.cache), (), 1, Instant::now());
+        self.finder.skipped.insert((self.node, self.cache));
     }
 
     /// Pulls a NAR from this peer from its start, sends its zstd frames into `parts`, and counts them in `received`.
