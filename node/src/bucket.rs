@@ -26,24 +26,23 @@ use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
 use tokio_util::task::AbortOnDropHandle;
 
+use crate::bucket::client::ClusterBucketClient;
 use crate::bucket::damage::PackDamage;
-use crate::bucket::linked::LinkedBucket;
 use crate::bucket::losses::LossTracker;
 use crate::bucket::outage::OutageLog;
 use crate::sys::expiring_map::{ExpiringMap, expiring_map};
 use crate::sys::log::chain;
 use crate::sys::task::{blocking, joined, spawn};
 
+pub(crate) mod client;
 pub(crate) mod clock;
 pub(crate) mod confirm;
 pub(crate) mod damage;
 pub(crate) mod journals;
-mod linked;
 pub(crate) mod listing_order;
 pub(crate) mod losses;
 pub mod objects;
 pub(crate) mod outage;
-pub(crate) mod prefixed;
 pub(crate) mod refresh;
 pub(crate) mod runs;
 pub(crate) mod s3;
@@ -55,10 +54,11 @@ pub(crate) mod verify;
 pub(crate) struct SharedBucket {
     pub(crate) remote: Arc<dyn Bucket>,
     /// The same client as `remote`.
-    linked: Arc<LinkedBucket>,
+    client: Arc<ClusterBucketClient>,
     /// Display name: `s3://bucket/prefix`.
     pub(crate) name: String,
     pub(crate) cluster: ClusterId,
+    /// The local index. Its methods block on the disk. Entries may be stale, so the caller must verify what it reads.
     pub(crate) index: ChunkLocator,
     pub(crate) outage: OutageLog,
     pub(crate) losses: LossTracker,
@@ -103,7 +103,7 @@ pub(crate) enum ReadError {
 impl SharedBucket {
     /// Opens a cluster's bucket with its index in `dir`. Blocks on the disk.
     pub(crate) fn open(
-        remote: Arc<dyn Bucket>,
+        client: ClusterBucketClient,
         name: String,
         endpoint: &str,
         cluster: ClusterId,
@@ -115,10 +115,10 @@ impl SharedBucket {
             let _ = std::fs::remove_dir_all(dir);
             ChunkLocator::open(dir)
         })?;
-        let linked = Arc::new(LinkedBucket::new(remote));
+        let client = Arc::new(client);
         Ok(Self {
-            remote: linked.clone(),
-            linked,
+            remote: client.clone(),
+            client,
             losses: LossTracker::open(dir, format!("{name} {endpoint}")),
             own_entry: Mutex::default(),
             has_read_journals: AtomicBool::new(false),
@@ -149,11 +149,6 @@ impl SharedBucket {
     ) -> T {
         let shared = Arc::clone(self);
         blocking(move || work(&shared)).await
-    }
-
-    /// The local index. Its methods block on the disk. Entries may be stale, so the caller must verify what it reads.
-    pub(crate) fn index(&self) -> &ChunkLocator {
-        &self.index
     }
 
     /// Probes the bucket with one HEAD request. It names a known journal entry if it can, to notice an emptied bucket.
@@ -217,11 +212,11 @@ impl SharedBucket {
 
     /// Reports all later requests, and the bytes that they bring, to `link`.
     pub(crate) fn report_to(&self, link: PeerLink) {
-        self.linked.report_to(link);
+        self.client.report_to(link);
     }
 
     pub(crate) fn link(&self) -> Option<&PeerLink> {
-        self.linked.link()
+        self.client.link()
     }
 
     /// Whether all packs have been listed since startup. Until then, a miss in the index proves nothing.

@@ -14,7 +14,7 @@ use tokio::sync::Notify;
 
 use crate::api::StoreUsage;
 use crate::api::failure::Failure;
-use crate::bucket::prefixed::PrefixedBucket;
+use crate::bucket::client::ClusterBucketClient;
 use crate::caches::announce::ClusterPublishingSlot;
 use crate::caches::contents::CacheContents;
 use crate::caches::narinfo_memory::{NarinfoKey, NarinfoMemoryCache, RenderedNarinfo};
@@ -128,10 +128,10 @@ impl LocalNode {
     }
 
     /// The part of the bucket below `prefix`, and its name; `None` without a bucket.
-    pub(crate) fn open_bucket(&self, prefix: &str) -> Option<(Arc<dyn Bucket>, String)> {
+    pub(crate) fn open_bucket(&self, prefix: &str) -> Option<(ClusterBucketClient, String)> {
         let (root, name) = self.bucket.get()?;
-        let part = PrefixedBucket::new(Arc::clone(root), prefix.to_owned());
-        Some((Arc::new(part), format!("{name}{prefix}")))
+        let part = ClusterBucketClient::new(Arc::clone(root), prefix.to_owned());
+        Some((part, format!("{name}{prefix}")))
     }
 
     /// Writes a small file that must be written even on a full disk, using the space that the store reserves for that.

@@ -228,14 +228,15 @@ mod tests {
     use tempfile::TempDir;
 
     use super::*;
+    use crate::bucket::client::ClusterBucketClient;
 
     /// A bucket with two healthy packs that are suspected.
     async fn suspicious() -> (TempDir, Arc<MemoryBucket>, Arc<SharedBucket>, [PackId; 2]) {
         let dir = TempDir::new().unwrap();
         let remote = Arc::new(MemoryBucket::new());
         let cluster = ClusterId::from_bytes([1; 16]);
-        let shared =
-            SharedBucket::open(remote.clone(), "memory".to_owned(), "", cluster, dir.path());
+        let client = ClusterBucketClient::new(remote.clone(), String::new());
+        let shared = SharedBucket::open(client, "memory".to_owned(), "", cluster, dir.path());
         let shared = Arc::new(shared.unwrap());
         let packs = [1, 2].map(|number| {
             let mut builder = PackBuilder::new([number; 24]);
@@ -243,7 +244,7 @@ mod tests {
             let built = builder.finish();
             remote.insert_object(&built.id.object_key(), built.bytes);
             shared
-                .index()
+                .index
                 .insert_pack(built.id, built.contents.locations(built.id));
             shared.suspect_pack(built.id);
             built.id

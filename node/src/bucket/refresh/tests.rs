@@ -13,6 +13,7 @@ use attic_store::bucket::pack::PackBuilder;
 use bytes::Bytes;
 use tempfile::TempDir;
 
+use crate::bucket::client::ClusterBucketClient;
 use crate::bucket::{SharedBucket, UNSAVED_PACKS_MAX};
 use crate::sys::random::random;
 
@@ -138,6 +139,7 @@ impl BucketFixture {
     }
 
     fn open(&self, client: Arc<dyn Bucket>) -> Arc<SharedBucket> {
+        let client = ClusterBucketClient::new(client, String::new());
         Arc::new(
             SharedBucket::open(client, "memory".to_owned(), "", CLUSTER, self.dir.path()).unwrap(),
         )

@@ -232,7 +232,7 @@ fn list_every(context: &ClusterContext) -> Duration {
     let Some(bucket) = context.bucket.as_ref().filter(|_| context.is_keeper()) else {
         return LIST_EVERY;
     };
-    let pages = 1 + bucket.index().covered_packs().len() / PAGE_LEN;
+    let pages = 1 + bucket.index.covered_packs().len() / PAGE_LEN;
     LIST_EVERY.min(REFRESH_EVERY.saturating_mul(pages as u32))
 }
 

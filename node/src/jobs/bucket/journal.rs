@@ -293,7 +293,7 @@ async fn check_listing_order(local: &LocalNode) -> Result<(), WriteError> {
 
 async fn has_genesis(context: &ClusterContext) -> Result<bool, BucketError> {
     let genesis = context.members.genesis();
-    let Some((root, _)) = context.local.open_bucket("") else {
+    let Some((root, _)) = context.local.bucket.get() else {
         return Ok(false);
     };
     let found = root.head(&genesis_key(&genesis.cluster_id())).await?;
@@ -303,7 +303,7 @@ async fn has_genesis(context: &ClusterContext) -> Result<bool, BucketError> {
 /// Writes the genesis, by which keepers and a rebuild recognize the bucket. All write the same bytes.
 pub(crate) async fn put_genesis(context: &ClusterContext) -> Result<(), BucketError> {
     let genesis = context.members.genesis();
-    if let Some((root, _)) = context.local.open_bucket("") {
+    if let Some((root, _)) = context.local.bucket.get() {
         root.put(&genesis_key(&genesis.cluster_id()), genesis.encode().into())
             .await?;
     }

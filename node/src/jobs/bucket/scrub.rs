@@ -159,7 +159,7 @@ impl ScrubSchedule {
         let due_packs = blocking(move || {
             let keepers = [context.connected_keepers(), vec![context.me]].concat();
             bucket
-                .index()
+                .index
                 .covered_packs()
                 .into_iter()
                 .filter(|pack| is_due(pack, period, since, now))

@@ -351,7 +351,7 @@ impl BucketUploader {
             for pack in &done.unreliable {
                 // The pack was collected or is about to be.
                 tracing::debug!(%pack, "a pack is not relied on; its chunks are written again");
-                bucket.index().drop_pack(*pack);
+                bucket.index.drop_pack(*pack);
             }
             let written: Vec<PathKey> = batch
                 .extract_if(.., |(_, needs)| {

@@ -19,8 +19,8 @@ use futures::{StreamExt, stream};
 use crate::api::ErrorKind;
 use crate::api::cluster::{RebuiltCache, RestoreFromBucketReply, RestoreFromBucketRequest};
 use crate::api::failure::Failure;
+use crate::bucket::client::ClusterBucketClient;
 use crate::bucket::clock::unix_time;
-use crate::bucket::prefixed::PrefixedBucket;
 use crate::bucket::{REQUESTS_MAX, keys, list_journals, read_journal_entry};
 use crate::cluster::files::ClusterFiles;
 use crate::cluster::membership::members::founder;
@@ -45,13 +45,13 @@ pub(crate) async fn rebuild(
 ) -> Result<RestoreFromBucketReply, Failure> {
     let key = request.cluster_key.trim().parse::<ClusterKey>();
     let key = key.map_err(|_| Failure::bad_request("this is not the key of a cluster"))?;
-    let (remote, name) = services.local.open_bucket("").ok_or_else(no_bucket)?;
+    let (remote, name) = services.local.bucket.get().cloned().ok_or_else(no_bucket)?;
     let _membership = services.preempt_membership().await;
     require_no_cluster(services)?;
     let genesis = find_genesis(&*remote, &name, &key, request.cluster.as_deref()).await?;
     let id = genesis.cluster_id();
     let progress = &services.progress;
-    let bucket = PrefixedBucket::new(remote, format!("{id}/"));
+    let bucket = ClusterBucketClient::new(remote, format!("{id}/"));
     let step = progress.begin("Reading the journals");
     let JournalContents {
         restore,
@@ -150,7 +150,7 @@ struct JournalContents {
 }
 
 async fn read_journals(
-    bucket: &PrefixedBucket,
+    bucket: &ClusterBucketClient,
     genesis: &ClusterGenesis,
     step: ProgressStep<'_>,
 ) -> Result<JournalContents, Failure> {

@@ -419,7 +419,7 @@ async fn probe_bucket(services: &Arc<Services>, freshness: ProbeFreshness) -> Op
 /// Returns the bucket's last known status, without a request. Scans the directory. `losses` tracks missing objects. If
 /// some are missing and this node has never seen the cluster's objects there, it may be the wrong bucket (`is_other`).
 fn bucket_state(services: &Services) -> Option<BucketView> {
-    let (remote, name) = services.local.open_bucket("")?;
+    let (remote, name) = services.local.bucket.get().cloned()?;
     let cluster = services.cluster.get();
     let cluster = cluster.as_deref();
     let shared = cluster.and_then(|cluster| cluster.context.bucket.as_ref());
@@ -451,7 +451,7 @@ fn bucket_state(services: &Services) -> Option<BucketView> {
             .last_error
             .or_else(|| bucket_key_fault(&services.local.config)),
         failing_since: health.failing_since.map(seconds),
-        objects: shared.map_or(0, |shared| shared.index().len_estimate()),
+        objects: shared.map_or(0, |shared| shared.index.len_estimate()),
         damaged: shared.map_or(0, |shared| shared.damaged_count() as u64),
         waiting: cluster.map_or(0, |cluster| cluster.context.view.count_not_durable()) + missing,
         waiting_for_member: cut_off

@@ -390,7 +390,7 @@ impl CollectionRun<'_> {
                         delete_attempts = 0;
                         for pack in delete.doomed() {
                             count_pack(&mut reply.deleted, lens.get(pack).copied().unwrap_or(0));
-                            self.bucket.index().drop_pack(*pack);
+                            self.bucket.index.drop_pack(*pack);
                         }
                     }
                     delete.checked(|pack| existing.contains(pack))

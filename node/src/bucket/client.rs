@@ -1,4 +1,5 @@
-//! Reports a bucket's requests to a [`PeerLink`], so that the bucket is awaited and given up like a member.
+//! The client for one cluster's part of a bucket. It gives all keys the cluster's prefix, and reports its requests to a
+//! [`PeerLink`], so that the bucket is awaited and given up like a member.
 
 use std::ops::Range;
 use std::sync::{Arc, OnceLock};
@@ -9,16 +10,20 @@ use attic_store::bucket::{
 };
 use bytes::Bytes;
 
-pub(super) struct LinkedBucket {
+pub(crate) struct ClusterBucketClient {
     inner: Arc<dyn Bucket>,
+    prefix: String,
     /// This is set once the cluster's network runs.
     link: OnceLock<PeerLink>,
 }
 
-impl LinkedBucket {
-    pub(super) fn new(inner: Arc<dyn Bucket>) -> Self {
-        let link = OnceLock::new();
-        Self { inner, link }
+impl ClusterBucketClient {
+    pub(crate) fn new(inner: Arc<dyn Bucket>, prefix: String) -> Self {
+        Self {
+            inner,
+            prefix,
+            link: OnceLock::new(),
+        }
     }
 
     pub(super) fn report_to(&self, link: PeerLink) {
@@ -31,8 +36,15 @@ impl LinkedBucket {
         self.link.get()
     }
 
+    fn key(&self, key: &str) -> String {
+        format!("{}{key}", self.prefix)
+    }
+
     /// The bucket owes a reply to a read from its start. A lasting refusal is a reply too.
-    fn read<'a, T: Send + 'a>(&'a self, request: BucketFuture<'a, T>) -> BucketFuture<'a, T> {
+    fn read<'a, T: Send + 'a>(
+        &'a self,
+        request: impl Future<Output = Result<T, BucketError>> + Send + 'a,
+    ) -> BucketFuture<'a, T> {
         Box::pin(async move {
             let expected = self.link().map(PeerLink::expect_reply);
             let outcome = request.await;
@@ -46,7 +58,10 @@ impl LinkedBucket {
     }
 
     /// The bucket owes nothing while a write is sent, which may take minutes. But its success ends an outage.
-    fn write<'a>(&'a self, request: BucketFuture<'a, ()>) -> BucketFuture<'a, ()> {
+    fn write<'a>(
+        &'a self,
+        request: impl Future<Output = Result<(), BucketError>> + Send + 'a,
+    ) -> BucketFuture<'a, ()> {
         Box::pin(async move {
             request.await?;
             if let Some(link) = self.link() {
@@ -57,29 +72,39 @@ impl LinkedBucket {
     }
 }
 
-impl Bucket for LinkedBucket {
+impl Bucket for ClusterBucketClient {
     fn put<'a>(&'a self, key: &'a str, body: Bytes) -> BucketFuture<'a, ()> {
-        self.write(self.inner.put(key, body))
+        self.write(async move { self.inner.put(&self.key(key), body).await })
     }
 
     fn get_range<'a>(&'a self, key: &'a str, range: Range<u64>) -> BucketFuture<'a, Bytes> {
-        self.read(self.inner.get_range(key, range))
+        self.read(async move { self.inner.get_range(&self.key(key), range).await })
     }
 
     fn get<'a>(&'a self, key: &'a str, len_max: u64) -> BucketFuture<'a, Bytes> {
-        self.read(self.inner.get(key, len_max))
+        self.read(async move { self.inner.get(&self.key(key), len_max).await })
     }
 
     fn head<'a>(&'a self, key: &'a str) -> BucketFuture<'a, Option<u64>> {
-        self.read(self.inner.head(key))
+        self.read(async move { self.inner.head(&self.key(key)).await })
     }
 
     fn list<'a>(&'a self, prefix: &'a str, after: Option<&'a str>) -> BucketFuture<'a, ListPage> {
-        self.read(self.inner.list(prefix, after))
+        let prefix = self.key(prefix);
+        let after = after.map(|after| self.key(after));
+        self.read(async move {
+            let mut page = self.inner.list(&prefix, after.as_deref()).await?;
+            for object in &mut page.objects {
+                if let Some(key) = object.key.strip_prefix(&self.prefix) {
+                    object.key = key.to_owned();
+                }
+            }
+            Ok(page)
+        })
     }
 
     fn delete<'a>(&'a self, key: &'a str) -> BucketFuture<'a, ()> {
-        self.write(self.inner.delete(key))
+        self.write(async move { self.inner.delete(&self.key(key)).await })
     }
 
     fn counters(&self) -> BucketCounters {
