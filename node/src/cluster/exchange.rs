@@ -28,7 +28,6 @@ use crate::sys::task::TaskSet;
 
 pub(crate) mod bucket;
 pub(crate) mod link;
-mod rate_limit;
 pub(crate) mod speed_test_queue;
 pub(crate) mod stream;
 pub(crate) mod traffic;
