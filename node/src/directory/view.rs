@@ -82,10 +82,6 @@ impl DirectoryView {
         DirectoryGuard(self.replica())
     }
 
-    pub(crate) fn with_directory<T>(&self, work: impl FnOnce(&Directory) -> T) -> T {
-        work(&self.directory())
-    }
-
     /// Runs a query that needs the logs as well as the directory, under one lock.
     pub(crate) fn read<T>(&self, query: impl FnOnce(&Directory, &LogStorage) -> T) -> T {
         let replica = self.replica();

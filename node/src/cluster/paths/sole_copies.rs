@@ -59,7 +59,7 @@ impl SoleCopyFinder<'_> {
     /// Returns where the other copies of a path are. A path in the S3 bucket is `WithTeam`: safe without this node.
     pub(crate) fn copy_status(&self, hash: StorePathHash) -> RemoteCopyStatus {
         let view = &self.context.view;
-        let promised = view.with_directory(|directory| self.members.copy_status(directory, hash));
+        let promised = self.members.copy_status(&view.directory(), hash);
         if promised != RemoteCopyStatus::WithTeam && view.is_durable(self.cache.id, hash) {
             return RemoteCopyStatus::WithTeam;
         }

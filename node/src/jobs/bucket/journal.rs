@@ -246,15 +246,15 @@ impl JournalWriter {
 /// Announces each cache's newest escrow record as durable, once it is `journaled`. A rebuild needs that record to read
 /// a private cache. Blocks.
 fn announce_escrows(context: &ClusterContext, journaled: &BTreeMap<NodeId, u64>) {
-    let dots: Vec<RecordId> = context.view.with_directory(|directory| {
-        directory
-            .caches()
-            .into_iter()
-            .filter_map(|cache| Some(directory.escrows(cache.id).first()?.0))
-            .filter(|dot| journaled.get(&dot.node) >= Some(&dot.seq))
-            .filter(|dot| !directory.is_durable(*dot))
-            .collect()
-    });
+    let directory = context.view.directory();
+    let dots: Vec<RecordId> = directory
+        .caches()
+        .into_iter()
+        .filter_map(|cache| Some(directory.escrows(cache.id).first()?.0))
+        .filter(|dot| journaled.get(&dot.node) >= Some(&dot.seq))
+        .filter(|dot| !directory.is_durable(*dot))
+        .collect();
+    drop(directory);
     context.log.append_durable(&dots);
 }
 

@@ -172,13 +172,12 @@ fn only_in_bucket(member: &Member) -> TransfersByCache {
     for cache in context.local.caches.shared() {
         let id = cache.id;
         let copies = SoleCopyFinder::new(context, cache);
-        for hash in context.view.hashes(id) {
-            if context.view.may_be_durable(id, hash)
-                && !context
-                    .view
-                    .with_directory(|directory| copies.members.is_kept_by_another(directory, hash))
+        let view = &context.view;
+        for hash in view.hashes(id) {
+            if view.may_be_durable(id, hash)
+                && !copies.members.is_kept_by_another(&view.directory(), hash)
                 && copies.stored_info(&hash).is_none()
-                && let Some(record) = context.view.path(id, &hash)
+                && let Some(record) = view.path(id, &hash)
                 && !copies.is_upstream(&record.info)
             {
                 transfers.entry(id).or_default().push(PathToTransfer {

@@ -47,7 +47,7 @@ impl ReplicationMonitor {
     /// Counts if that is due, and then starts a repair if one is needed and due. During a repair, counts only show its
     /// progress. Other jobs can request an early count and repair with a `Copies` sweep.
     pub(super) async fn run_if_due(&mut self) {
-        let members = self.member.context.view.with_directory(lasting_members);
+        let members = lasting_members(&self.member.context.view.directory());
         self.schedule.set_members(members);
         let is_repairing = self.running_repair.is_some();
         if is_repairing {

@@ -93,14 +93,14 @@ pub(crate) fn evict_pulled(member: &Member) -> Result<u64, LogChangeError> {
         for_each_row(&context.local.store, cache, |row| {
             let version = PathVersion::of(&row.info);
             let PathVersion { hash, nar } = version;
-            let is_spare = context.view.with_directory(|directory| {
-                let is_pulled = caches.iter().any(|other| {
-                    other.id != cache.id && directory.versions(other.id, hash).contains(&nar)
-                });
-                is_pulled
-                    && (members.is_kept_by_server(directory, hash)
-                        || !members.needs_copy(&members.copies(directory, hash, nar)))
+            let directory = context.view.directory();
+            let is_pulled = caches.iter().any(|other| {
+                other.id != cache.id && directory.versions(other.id, hash).contains(&nar)
             });
+            let is_spare = is_pulled
+                && (members.is_kept_by_server(&directory, hash)
+                    || !members.needs_copy(&members.copies(&directory, hash, nar)));
+            drop(directory);
             if is_spare && let Some(nar) = store.nar(&row.info.nar_hash)? {
                 spare.push((version.hash, nar.file_size));
             }

@@ -71,10 +71,7 @@ impl PromiseRequester {
         if is_handover {
             let hashes: Vec<StorePathHash> = versions.iter().map(|version| version.hash).collect();
             let view = context.view.clone();
-            frontiers = blocking(move || {
-                view.with_directory(|directory| directory.frontiers(cache, &hashes))
-            })
-            .await;
+            frontiers = blocking(move || view.directory().frontiers(cache, &hashes)).await;
         }
         let request = KeepPathsRequest {
             cache,

@@ -66,7 +66,8 @@ fn due_ci_jobs(context: &ClusterContext, now: UnixTime, by_turn: bool) -> Vec<No
     if by_turn && !is_first {
         return Vec::new();
     }
-    match view.with_directory(|directory| directory.ended_jobs(now)) {
+    let ended = view.directory().ended_jobs(now);
+    match ended {
         Ok(mut jobs) => {
             jobs.retain(|job| !context.is_connected(job));
             jobs

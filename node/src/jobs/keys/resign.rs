@@ -185,7 +185,7 @@ fn write_notes_page(
     scan: &mut ResignScan,
 ) -> Result<(), LogChangeError> {
     let view = &member.context.view;
-    let hashes = view.with_directory(|directory| directory.paths(cache.id, scan.after, SIGN_PAGE));
+    let hashes = view.directory().paths(cache.id, scan.after, SIGN_PAGE);
     scan.after = hashes.last().copied();
     if scan.after.is_none() || !member.context.log.may_write(cache.id) {
         scan.stage = ResignStage::Done;

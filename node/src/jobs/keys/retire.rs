@@ -143,8 +143,7 @@ impl SharedCacheKeyRetirer {
         after: Option<StorePathHash>,
     ) -> Result<Option<StorePathHash>, LogChangeError> {
         let view = &self.member.context.view;
-        let page =
-            view.with_directory(|directory| directory.paths(self.cache.id, after, SIGN_PAGE));
+        let page = view.directory().paths(self.cache.id, after, SIGN_PAGE);
         let mut due = Vec::new();
         for hash in &page {
             let versions = view.versions(self.cache.id, hash);

@@ -85,7 +85,7 @@ impl Worker for RelayAvoidanceUpdater {
 
     async fn step(&mut self) -> Result<Duration, Infallible> {
         let view = self.context.view.clone();
-        let spared = blocking(move || view.with_directory(spared_relays)).await;
+        let spared = blocking(move || spared_relays(&view.directory())).await;
         if spared != self.spared {
             self.context
                 .network

@@ -266,11 +266,9 @@ pub(crate) async fn wait_for_key_journal(services: &Services) {
 /// Refuses a retired key. The cluster's logs are checked too, for keys retired before this node joined.
 fn refuse_ended(services: &Services, key: &PublicKey) -> Result<(), CacheError> {
     if let Some(cluster) = services.cluster.get()
-        && let Some(cache) = cluster
-            .context
-            .view
-            .with_directory(|directory| directory.cache_that_dropped_key(key).cloned())
+        && let Some(cache) = cluster.context.view.directory().cache_that_dropped_key(key)
     {
+        let cache = cache.clone();
         let key = key.name().to_owned();
         return Err(CacheError::EndedKey { key, cache });
     }

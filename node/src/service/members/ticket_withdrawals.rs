@@ -26,10 +26,10 @@ use crate::sys::task::blocking;
 /// ones with which a node has joined. Blocks on the disk.
 pub(crate) fn list(cluster: &Cluster) -> Result<Vec<TicketView>, Failure> {
     let mut open = cluster.context.members.files.open_tickets()?;
-    cluster.context.view.with_directory(|directory| {
-        let used = directory.members().filter_map(Certificate::open_ticket);
-        open.extend(used.map(|ticket| (ticket.key, InviteTerms::from_delegation(ticket))));
-    });
+    let directory = cluster.context.view.directory();
+    let used = directory.members().filter_map(Certificate::open_ticket);
+    open.extend(used.map(|ticket| (ticket.key, InviteTerms::from_delegation(ticket))));
+    drop(directory);
     let membership = cluster.context.members.view();
     let view = |id, terms: &InviteTerms, uses_left| TicketView {
         id,

@@ -223,10 +223,9 @@ impl<'a> UnreplicatedCounter<'a> {
 
     fn has_pushed(&self) -> bool {
         let context = &self.cluster.context;
-        context.view.with_directory(|directory| {
-            let mut own = directory.published_since(self.copies.cache.id, context.me, 0);
-            own.next().is_some()
-        })
+        let directory = context.view.directory();
+        let mut own = directory.published_since(self.copies.cache.id, context.me, 0);
+        own.next().is_some()
     }
 
     /// Counts this node's pushes that are not safe. To avoid a full scan, it checks only the paths that are not in the
@@ -243,11 +242,11 @@ impl<'a> UnreplicatedCounter<'a> {
         let servers = self.copies.members.servers();
         let last_scan = promises.shortage.uncopied(id, servers);
         hashes.extend(last_scan.listed);
-        context.view.with_directory(|directory| {
-            if directory.seq(context.me) > last_scan.log_end {
-                hashes.extend(directory.published_since(id, context.me, last_scan.log_end));
-            }
-        });
+        let directory = context.view.directory();
+        if directory.seq(context.me) > last_scan.log_end {
+            hashes.extend(directory.published_since(id, context.me, last_scan.log_end));
+        }
+        drop(directory);
         hashes.sort_unstable();
         hashes.dedup();
         let estimated = last_scan.unlisted + announcer.estimate_unpaged_paths_in(id);
