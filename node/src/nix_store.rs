@@ -20,7 +20,7 @@ use crate::auto_push::policy::local_builds::{DeliveryRoute, queue_target};
 use crate::auto_push::policy::rules::PushAction;
 use crate::caches::audience::Audience;
 use crate::caches::privacy::{PrivacyChecker, PrivacySnapshot};
-use crate::caches::signatures::{check_required, is_signed, may_show, sign};
+use crate::caches::signatures::{check_required, is_signed, is_signed_by, may_show, sign};
 use crate::caches::{Cache, CacheRegistry};
 use crate::config::data_dir::DataDir;
 use crate::config::{Config, NixStoreConfig};
@@ -481,9 +481,7 @@ fn is_for_readers(audience: &Audience, cache: &Cache) -> bool {
 }
 
 fn has_valid_signature(cache: &Cache, info: &PathInfo) -> bool {
-    let keys = TrustedKeys::new(cache.valid_keys(unix_now()));
-    let fingerprint = info.fingerprint(&cache.settings.store_dir);
-    keys.verify(&fingerprint, &info.signatures).is_some()
+    is_signed_by(&TrustedKeys::new(cache.valid_keys(unix_now())), cache, info)
 }
 
 /// Lists the paths that `rules` offer, without the local builds that an automatic push would leave out.

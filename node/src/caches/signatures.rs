@@ -1,6 +1,6 @@
 //! Signs store paths with a cache's keys, and checks the signatures that they arrive with.
 
-use attic_store::{PathFingerprint, PathInfo, PublicKey, SecretKey, Signature};
+use attic_store::{PathFingerprint, PathInfo, PublicKey, SecretKey, Signature, TrustedKeys};
 
 use crate::caches::publish_error::PublishError;
 use crate::caches::{Cache, content_path};
@@ -40,9 +40,8 @@ pub(super) fn check_signatures(cache: &Cache, info: &PathInfo) -> Result<(), Pub
 /// Refuses a path without a signature that the cache requires. This is for paths that get the cache's signature here. A
 /// copy from another member has that signature already, and an upstream cache is trusted by its own keys.
 pub(crate) fn check_required(cache: &Cache, info: &PathInfo) -> Result<(), PublishError> {
-    let fingerprint = info.fingerprint(&cache.settings.store_dir);
     let required = &cache.required_keys;
-    if !required.keys().is_empty() && required.verify(&fingerprint, &info.signatures).is_none() {
+    if !required.keys().is_empty() && !is_signed_by(required, cache, info) {
         let names: Vec<&str> = required.keys().iter().map(PublicKey::name).collect();
         return Err(PublishError::Unsigned(names.join(" or ")));
     }
@@ -51,7 +50,11 @@ pub(crate) fn check_required(cache: &Cache, info: &PathInfo) -> Result<(), Publi
 
 /// Whether a key of the cache itself, old or new, has signed a path.
 pub(crate) fn is_signed(cache: &Cache, info: &PathInfo) -> bool {
-    let keys = &cache.own_keys;
+    is_signed_by(&cache.own_keys, cache, info)
+}
+
+/// Whether one of `keys` has signed a path of the cache.
+pub(crate) fn is_signed_by(keys: &TrustedKeys, cache: &Cache, info: &PathInfo) -> bool {
     let fingerprint = info.fingerprint(&cache.settings.store_dir);
     keys.verify(&fingerprint, &info.signatures).is_some()
 }

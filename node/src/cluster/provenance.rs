@@ -27,6 +27,7 @@ use attic_store::{PathInfo, TrustedKeys};
 
 use crate::caches::Cache;
 use crate::caches::announced_nar::AnnouncedNar;
+use crate::caches::signatures::is_signed_by;
 use crate::cluster::context::ClusterContext;
 use crate::directory::view::key_of;
 use crate::local_node::LocalNode;
@@ -230,8 +231,7 @@ pub(crate) fn is_upstream(local: &LocalNode, cache: &Cache, info: &PathInfo) -> 
     let all = local.config.upstreams.iter();
     let upstreams = all.filter(|upstream| upstream.serves(&cache.name, cache.settings.public));
     let keys = TrustedKeys::new(upstreams.flat_map(|upstream| upstream.public_keys.clone()));
-    let fingerprint = info.fingerprint(&cache.settings.store_dir);
-    keys.verify(&fingerprint, &info.signatures).is_some()
+    is_signed_by(&keys, cache, info)
 }
 
 /// Returns whether `author` received the push itself, as opposed to copying another's record without having the bytes.

@@ -15,7 +15,7 @@ use std::time::Duration;
 use attic_store::{CacheName, PathInfo, PublicKey, StorePathHash, TrustedKeys};
 
 use crate::caches::publish::SIGN_PAGE;
-use crate::caches::signatures::{is_signed, sign, without_signatures};
+use crate::caches::signatures::{is_signed, is_signed_by, sign, without_signatures};
 use crate::caches::{Cache, SharedCache};
 use crate::cluster::log_writer::HasLogWriter;
 use crate::cluster::member::Member;
@@ -141,12 +141,12 @@ pub(crate) fn sign_page(
     let mut own = Vec::new();
     for row in rows
         .into_iter()
-        .filter(|row| !is_by(&current, cache, &row.info))
+        .filter(|row| !is_signed_by(&current, cache, &row.info))
     {
         let hash = *row.info.path.hash();
         if is_signed(cache, &row.info) {
             due.push(hash);
-        } else if is_by(&former, cache, &row.info) {
+        } else if is_signed_by(&former, cache, &row.info) {
             // Others had that key too, so the path counts as pushed here only if it matches this node's own record.
             let store_dir = &cache.settings.store_dir;
             match member.context.view.own_record(cache.id, &hash) {
@@ -209,11 +209,14 @@ fn write_notes_page(
             && versions
                 .iter()
                 .all(|info| info.nar_hash != own.info.nar_hash)
-            && is_by(&former, cache, &own.info)
+            && is_signed_by(&former, cache, &own.info)
         {
             versions.push(own.info);
         }
-        if !versions.iter().all(|info| is_by(&current, cache, info)) {
+        if !versions
+            .iter()
+            .all(|info| is_signed_by(&current, cache, info))
+        {
             due.extend(versions);
         }
     }
@@ -224,12 +227,6 @@ fn write_notes_page(
 fn former_keys(cache: &Cache) -> TrustedKeys {
     let signing = cache.settings.signing.iter();
     TrustedKeys::new(signing.flat_map(|signing| signing.held_keys.clone()))
-}
-
-/// Returns whether one of `keys` has signed a path.
-pub(crate) fn is_by(keys: &TrustedKeys, cache: &Cache, info: &PathInfo) -> bool {
-    let fingerprint = info.fingerprint(&cache.settings.store_dir);
-    keys.verify(&fingerprint, &info.signatures).is_some()
 }
 
 /// This pause between pages lets pushes proceed.

@@ -11,6 +11,7 @@ use attic_store::{PublicKey, SecretKey, StorePathHash, TrustedKeys};
 use tokio::time::{Instant, timeout};
 
 use crate::caches::publish::SIGN_PAGE;
+use crate::caches::signatures::is_signed_by;
 use crate::caches::{Cache, CacheError, SharedCache};
 use crate::cluster::log_writer::{HasLogWriter, LogWriter};
 use crate::cluster::member::Member;
@@ -18,7 +19,6 @@ use crate::cluster::replica::change_error::LogChangeError;
 use crate::directory::events::ClusterEvent;
 use crate::jobs::context::JobContext;
 use crate::jobs::keys::notes::write_notes;
-use crate::jobs::keys::resign::is_by;
 use crate::local_node::LocalNode;
 use crate::sys::clock::{unix_now, until_next_idle_poll, until_next_second};
 use crate::sys::task::blocking;
@@ -149,7 +149,7 @@ impl SharedCacheKeyRetirer {
             let versions = view.versions(self.cache.id, hash);
             if !versions
                 .iter()
-                .all(|record| is_by(&self.remaining_keys, &self.cache, &record.info))
+                .all(|record| is_signed_by(&self.remaining_keys, &self.cache, &record.info))
             {
                 due.extend(versions.into_iter().map(|record| record.info));
             }
