@@ -76,13 +76,14 @@ impl DownloadKey {
 }
 
 /// The bytes that no reader gets before the NAR is verified.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum WithheldBytes {
     /// The last block of the NAR is withheld.
     NarEnd,
     /// The last block of the NAR is withheld, and so is the last block of a range that ends earlier.
     RangeEnd,
     /// All bytes are withheld, so that wrong bytes can be replaced before a client sees them.
+    #[default]
     Everything,
 }
 

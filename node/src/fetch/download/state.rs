@@ -18,6 +18,7 @@ use crate::fetch::download::spec::{DownloadPurpose, NarEncoding, WithheldBytes};
 ///
 /// The slots are in the order of the NAR. Blocks may arrive in any order, but are checked and released from the front.
 /// A pass-through discards a released block, and any other download keeps it on disk.
+#[derive(Default)]
 pub(super) struct DownloadState {
     slots: Vec<BlockSlot>,
     /// The sections that have arrived completely, once the manifest is known.
@@ -73,26 +74,9 @@ impl BlockSlot {
 impl DownloadState {
     pub(super) fn new(withheld: WithheldBytes, is_pass_through: bool) -> Self {
         Self {
-            slots: Vec::new(),
-            sections: None,
             is_pass_through,
             withheld,
-            is_available: false,
-            is_queued: false,
-            is_replaceable: false,
-            checked: 0,
-            is_partial: false,
-            released_blocks: 0,
-            handles: Vec::new(),
-            handles_opened: 0,
-            readers: BTreeMap::new(),
-            readers_opened: 0,
-            readers_given_up: 0,
-            was_read: false,
-            requesters: Vec::new(),
-            is_urgent: false,
-            verified: None,
-            stored: None,
+            ..Self::default()
         }
     }
 
