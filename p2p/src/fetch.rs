@@ -388,9 +388,7 @@ impl FetchScheduler {
             self.sources.reduce_in_flight(node, len);
             self.chunks.remove_request(chunk);
         }
-        if self.chunks.is_stored(chunk) {
-            self.stats.wasted += len;
-        } else {
+        if !self.chunks.is_stored(chunk) {
             self.stats.arrived += len;
             self.on_chunk_stored(now, chunk, peers);
         }

@@ -101,10 +101,6 @@ struct PeerStats {
 }
 
 impl PeerTable {
-    pub fn new() -> Self {
-        Self::default()
-    }
-
     pub fn record_request(&mut self, now: Duration, node: NodeId, bytes: u64) {
         let peer = self.touch(node);
         if peer.outstanding == 0 {
@@ -325,7 +321,7 @@ mod tests {
         let rate = 125_000_000u64;
         let rtt = at(50);
         let peer = node(1);
-        let mut table = PeerTable::new();
+        let mut table = PeerTable::default();
         table.observe_rtt(peer, rtt);
         let mut now = at(0);
         while now < at(2_000) {
@@ -340,7 +336,7 @@ mod tests {
 
     #[test]
     fn bans_grow_and_decay() {
-        let mut table = PeerTable::new();
+        let mut table = PeerTable::default();
         let liar = node(1);
         let mut now = at(1);
         assert_eq!(table.ban(now, liar), BANNED_FOR);
@@ -362,7 +358,7 @@ mod tests {
 
     #[test]
     fn the_table_is_bounded_and_keeps_bans() {
-        let mut table = PeerTable::new();
+        let mut table = PeerTable::default();
         table.ban(at(0), node(0));
         for number in 1..3 * PEERS_MAX as u64 {
             table.record_request(at(0), node(number), 1);
@@ -374,7 +370,7 @@ mod tests {
 
     #[test]
     fn idle_and_fast_peers_score_higher() {
-        let mut table = PeerTable::new();
+        let mut table = PeerTable::default();
         table.record_request(at(0), node(1), 8 << 20);
         assert!(score(&table, 2) > score(&table, 1));
         table.record_arrival(at(50), node(1), 8 << 20);

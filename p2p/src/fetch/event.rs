@@ -167,6 +167,4 @@ pub struct FetchStats {
     pub arrived: u64,
     /// Bytes requested again while the first request was in flight.
     pub hedged: u64,
-    /// Bytes that arrived although they were stored already.
-    pub wasted: u64,
 }

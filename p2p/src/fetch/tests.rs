@@ -25,7 +25,7 @@ fn fetch(chunks: usize, read_ahead: u64) -> (FetchScheduler, PeerTable) {
         read_ahead,
         seed: 1,
     };
-    (FetchScheduler::new(at(0), options), PeerTable::new())
+    (FetchScheduler::new(at(0), options), PeerTable::default())
 }
 
 fn source(number: u8, tier: SourceTier) -> FetchEvent {
@@ -425,7 +425,7 @@ fn a_slow_source_that_is_alive_is_left_for_a_fast_one() {
 
 #[test]
 fn capacity_at_a_peer_goes_to_clients_then_to_fetching_ahead_then_to_copies() {
-    let mut peers = PeerTable::new();
+    let mut peers = PeerTable::default();
     peers.record_request(at(0), node(1), 4 << 20);
     peers.record_arrival(at(10), node(1), 2 << 20);
     let mut fetches = Vec::from(

@@ -30,11 +30,6 @@ use crate::membership::genesis::ClusterKey;
 pub struct SealingKey([u8; 32]);
 
 impl SealingKey {
-    /// The key with these bytes, an X25519 public key.
-    pub const fn from_bytes(bytes: [u8; 32]) -> Self {
-        Self(bytes)
-    }
-
     /// Converts the cluster's public key to X25519, so secrets can be sealed to it while its holder is offline.
     ///
     /// **Errors**: [`SealError::Key`] for an invalid public key. **Source**: RFC 7748, section 4.1.
@@ -325,7 +320,7 @@ mod tests {
 
     #[test]
     fn low_order_keys_are_refused() {
-        let zero = SealingKey::from_bytes([0; 32]);
+        let zero = SealingKey([0; 32]);
         assert_eq!(zero.seal(&HERE, b"secret", [7; 32]), Err(SealError::Key));
         let sealed = [0; 32 + 6 + TAG_LEN];
         assert_eq!(opening_key(1).open(&HERE, &sealed), Err(SealError::Key));

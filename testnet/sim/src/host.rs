@@ -194,7 +194,7 @@ impl SimulatedHost {
             was_starting: true,
             provider: ProviderScheduler::new(),
             sweeping: false,
-            peers: PeerTable::new(),
+            peers: PeerTable::default(),
             observed_at: Duration::ZERO,
             downloads: BTreeMap::new(),
             slots: Vec::new(),
@@ -256,7 +256,7 @@ impl SimulatedHost {
         self.wake = None;
         self.provider = ProviderScheduler::new();
         self.sweeping = false;
-        self.peers = PeerTable::new();
+        self.peers = PeerTable::default();
         let interrupted = std::mem::take(&mut self.downloads).into_keys();
         self.wants.extend(interrupted);
         self.slots.clear();
