@@ -12,7 +12,7 @@ use std::path::Path;
 use self::database::{AtticDatabase, CacheRow, ObjectRow};
 use self::storage::StoredChunk;
 use attic_node_core::api::{AtticNarCompressions, CachePatch, RetentionPeriod};
-use attic_node_core::sys::decode::Decoder;
+use attic_node_core::sys::decode::decompress;
 use attic_store::cache_name::CacheName;
 use attic_store::hash::NarHash;
 use attic_store::narinfo::PathInfo;
@@ -179,7 +179,7 @@ impl NarSource for AtticSource {
                 return Ok(());
             };
             let broken = read_error(Path::new(&chunk.name));
-            let plain = Decoder::new(chunk.encoding, file).map_err(broken)?;
+            let plain = decompress(chunk.encoding, file).map_err(broken)?;
             if copy_to_sink(plain, sink).map_err(broken)?.is_break() {
                 return Ok(());
             }

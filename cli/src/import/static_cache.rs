@@ -6,10 +6,10 @@ use std::io::{self, BufReader, Cursor, Read};
 use std::path::{Component, Path, PathBuf};
 
 use attic_node_core::is_content_addressed;
-use attic_node_core::sys::decode::{ContentEncoding, Decoder};
+use attic_node_core::sys::decode::{decompress, sniff};
 use attic_node_core::sys::web::WebClient;
 use attic_store::cache_info::NixCacheInfo;
-use attic_store::narinfo::{NarInfo, PathInfo};
+use attic_store::narinfo::{Compression, NarInfo, PathInfo};
 use attic_store::signature::TrustedKeys;
 use attic_store::store_path::{StoreDir, StorePathHash};
 use reqwest::Url;
@@ -170,7 +170,7 @@ impl StaticCache {
     }
 
     /// Opens the file of a NAR, as its narinfo names it. Refuses a name that could lead out of the cache's directory.
-    fn open_nar(&self, url: &Path) -> Result<Box<dyn Read>> {
+    fn open_nar(&self, url: &Path) -> Result<Box<dyn Read + Send>> {
         let url = url.to_str().unwrap_or_default();
         match &self.location {
             CacheLocation::Directory(dir) => {
@@ -205,7 +205,7 @@ impl NarSource for StaticCache {
         begun.map_err(broken)?;
         let encoding = detect_encoding(&start);
         let reader = BufReader::with_capacity(BUFFER_LEN, Cursor::new(start).chain(file));
-        let plain = Decoder::new(encoding, reader).map_err(broken)?;
+        let plain = decompress(encoding, reader).map_err(broken)?;
         copy_to_sink(plain, sink).map(drop).map_err(broken)
     }
 }
@@ -228,12 +228,12 @@ impl ImportTrust {
 
 /// Detects a NAR's compression from its first bytes, which are more reliable than its narinfo. Only
 /// Brotli has no magic number.
-fn detect_encoding(start: &[u8]) -> ContentEncoding {
+fn detect_encoding(start: &[u8]) -> Compression {
     let plain = [&13u64.to_le_bytes()[..], b"nix-archive-1"].concat();
-    match ContentEncoding::sniff(start) {
+    match sniff(start) {
         Some(encoding) => encoding,
-        None if start.starts_with(&plain) => ContentEncoding::Identity,
-        None => ContentEncoding::Br,
+        None if start.starts_with(&plain) => Compression::None,
+        None => Compression::Br,
     }
 }
 

@@ -5,6 +5,7 @@
 
 use std::time::Duration;
 
+use attic_store::narinfo::Compression;
 use axum::body::Body;
 use bytes::{Bytes, BytesMut};
 use http_body_util::BodyExt;
@@ -16,7 +17,7 @@ use tokio::time::timeout;
 use crate::api::ErrorKind;
 use crate::api::failure::Failure;
 use crate::http::state::HttpServer;
-use crate::sys::decode::{BodyDecodeError, ContentEncoding, decode_small};
+use crate::sys::decode::{BodyDecodeError, decode_small, parse_content_encoding};
 use crate::sys::pipe::{BodyReader, PipeMessage};
 use crate::sys::task::blocking;
 
@@ -73,7 +74,7 @@ impl LimitedBody {
     }
 
     /// Reads the whole body and decodes it. The limit applies to both forms.
-    pub(crate) async fn decode(mut self, encoding: ContentEncoding) -> Result<Bytes, Failure> {
+    pub(crate) async fn decode(mut self, encoding: Compression) -> Result<Bytes, Failure> {
         let decoded = decode_small(encoding, self.read().await?, self.len_max).await;
         decoded.map_err(|error| match error {
             BodyDecodeError::Damaged(_) => incomplete(),
@@ -144,12 +145,12 @@ pub(crate) fn content_length(headers: &HeaderMap) -> Option<u64> {
     headers.get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok()
 }
 
-pub(crate) fn content_encoding(headers: &HeaderMap) -> Result<ContentEncoding, Failure> {
+pub(crate) fn content_encoding(headers: &HeaderMap) -> Result<Compression, Failure> {
     let Some(value) = headers.get(CONTENT_ENCODING) else {
-        return Ok(ContentEncoding::Identity);
+        return Ok(Compression::None);
     };
     let name = value.to_str().unwrap_or("?");
-    ContentEncoding::from_content_encoding(name).ok_or_else(|| {
+    parse_content_encoding(name).ok_or_else(|| {
         let message = format!("content encoding {name:.32} is not supported");
         Failure::new(ErrorKind::Unsupported, message)
     })

@@ -7,6 +7,7 @@
 use std::sync::Arc;
 
 use attic_store::nar::LISTING_LEN_MAX;
+use attic_store::narinfo::Compression;
 use attic_store::{NarInfo, StorePathHash};
 use hyper::body::Incoming;
 use hyper::http::request::Parts;
@@ -27,7 +28,6 @@ use crate::http::target::{CacheObject, RequestTarget};
 use crate::service::errors::no_such_cache;
 use crate::service::push::upload::{COMPRESSIONS, publish_narinfo, store_blob, store_nar};
 use crate::service::push::{Push, acquire};
-use crate::sys::decode::ContentEncoding;
 use crate::sys::task::blocking;
 
 /// Handles a `PUT` to the target `name`. An upload becomes visible only when it is complete.
@@ -162,7 +162,7 @@ async fn put_nar(
     head: &Parts,
     body: LimitedBody,
 ) -> Result<(), Failure> {
-    if content_encoding(&head.headers)? != ContentEncoding::Identity {
+    if content_encoding(&head.headers)? != Compression::None {
         let message = "a NAR is compressed by its file name, not by Content-Encoding";
         return Err(Failure::new(ErrorKind::Unsupported, message));
     }

@@ -17,72 +17,39 @@ use thiserror::Error;
 
 use crate::sys::task::blocking;
 
-/// A compression format, as a file's name or a `Content-Encoding` header declares it.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum ContentEncoding {
-    #[default]
-    Identity,
-    Zstd,
-    /// LZMA2 in an xz container.
-    Xz,
-    Bzip2,
-    Gzip,
-    /// Brotli.
-    Br,
-}
-
-impl From<Compression> for ContentEncoding {
-    fn from(compression: Compression) -> Self {
-        match compression {
-            Compression::None => Self::Identity,
-            Compression::Zstd => Self::Zstd,
-            Compression::Xz => Self::Xz,
-            Compression::Bzip2 => Self::Bzip2,
-            Compression::Gzip => Self::Gzip,
-            Compression::Br => Self::Br,
-        }
+/// Parses a `Content-Encoding`. Nix sends `none` for uncompressed data.
+pub(crate) fn parse_content_encoding(name: &str) -> Option<Compression> {
+    match name.trim().to_ascii_lowercase().as_str() {
+        "identity" | "" => Some(Compression::None),
+        "x-gzip" => Some(Compression::Gzip),
+        name => name.parse().ok(),
     }
 }
 
-impl ContentEncoding {
-    /// Parses a `Content-Encoding`. Nix sends `none` for uncompressed data.
-    pub(crate) fn from_content_encoding(name: &str) -> Option<Self> {
-        Some(match name.trim().to_ascii_lowercase().as_str() {
-            "identity" | "none" | "" => Self::Identity,
-            "gzip" | "x-gzip" => Self::Gzip,
-            "br" => Self::Br,
-            "zstd" => Self::Zstd,
-            "xz" => Self::Xz,
-            "bzip2" => Self::Bzip2,
-            _ => return None,
-        })
-    }
-
-    /// Detects the format from the first [`MAGIC_LEN`] bytes, or all bytes of a shorter input.
-    /// Brotli and plain data have no magic number and yield `None`.
-    pub fn sniff(start: &[u8]) -> Option<Self> {
-        match start {
-            [0x28, 0xb5, 0x2f, 0xfd, ..] => Some(Self::Zstd),
-            [0xfd, b'7', b'z', b'X', b'Z', 0, ..] => Some(Self::Xz),
-            [b'B', b'Z', b'h', ..] => Some(Self::Bzip2),
-            [0x1f, 0x8b, ..] => Some(Self::Gzip),
-            _ => None,
-        }
+/// Detects the format from the first [`MAGIC_LEN`] bytes, or all bytes of a shorter input.
+/// Brotli and plain data have no magic number and yield `None`.
+pub fn sniff(start: &[u8]) -> Option<Compression> {
+    match start {
+        [0x28, 0xb5, 0x2f, 0xfd, ..] => Some(Compression::Zstd),
+        [0xfd, b'7', b'z', b'X', b'Z', 0, ..] => Some(Compression::Xz),
+        [b'B', b'Z', b'h', ..] => Some(Compression::Bzip2),
+        [0x1f, 0x8b, ..] => Some(Compression::Gzip),
+        _ => None,
     }
 }
 
 /// Decodes a small in-memory body on a blocking thread.
 pub(crate) async fn decode_small(
-    encoding: ContentEncoding,
+    encoding: Compression,
     encoded: Bytes,
     len_max: u64,
 ) -> Result<Bytes, BodyDecodeError> {
-    if encoding == ContentEncoding::Identity {
+    if encoding == Compression::None {
         return Ok(encoded);
     }
     let decode = move || {
         let mut plain = Vec::new();
-        let decoder = Decoder::new(encoding, encoded.reader()).map_err(BodyDecodeError::Damaged)?;
+        let decoder = decompress(encoding, encoded.reader()).map_err(BodyDecodeError::Damaged)?;
         // One byte more than the limit is read, to tell a body that is too long from one that just fits.
         let read = decoder.take(len_max + 1).read_to_end(&mut plain);
         read.map_err(BodyDecodeError::Damaged)?;
@@ -107,54 +74,30 @@ pub(crate) enum BodyDecodeError {
 pub const MAGIC_LEN: usize = 6;
 
 /// Reads plain bytes from encoded ones.
-pub struct Decoder<R: BufRead>(FormatDecoder<R>);
-
-enum FormatDecoder<R: BufRead> {
-    Identity(R),
-    Zstd(zstd::Decoder<'static, R>),
-    Xz(XzDecoder<R>),
-    Bzip2(MultiBzDecoder<R>),
-    Gzip(MultiGzDecoder<R>),
-    Br(Box<Decompressor<R>>),
-}
-
-impl<R: BufRead> Decoder<R> {
-    pub fn new(encoding: ContentEncoding, input: R) -> io::Result<Decoder<R>> {
-        let inner = match encoding {
-            ContentEncoding::Identity => FormatDecoder::Identity(input),
-            ContentEncoding::Zstd => {
-                let mut decoder = zstd::Decoder::with_buffer(input)?;
-                decoder.window_log_max(ZSTD_WINDOW_LOG_MAX)?;
-                FormatDecoder::Zstd(decoder)
-            }
-            ContentEncoding::Xz => {
-                let stream = Stream::new_stream_decoder(XZ_MEMORY_MAX, CONCATENATED)?;
-                FormatDecoder::Xz(XzDecoder::new_stream(input, stream))
-            }
-            ContentEncoding::Bzip2 => FormatDecoder::Bzip2(MultiBzDecoder::new(input)),
-            ContentEncoding::Gzip => FormatDecoder::Gzip(MultiGzDecoder::new(input)),
-            ContentEncoding::Br => {
-                let mut decoder = Decompressor::new(input, BROTLI_BUFFER);
-                // This extension is not in RFC 7932, and allows a window of 1 GiB.
-                decoder.set_parameter(BrotliDecoderParameter::BROTLI_DECODER_PARAM_LARGE_WINDOW, 0);
-                FormatDecoder::Br(Box::new(decoder))
-            }
-        };
-        Ok(Decoder(inner))
-    }
-}
-
-impl<R: BufRead> Read for Decoder<R> {
-    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        match &mut self.0 {
-            FormatDecoder::Identity(input) => input.read(buffer),
-            FormatDecoder::Zstd(decoder) => decoder.read(buffer),
-            FormatDecoder::Xz(decoder) => decoder.read(buffer),
-            FormatDecoder::Bzip2(decoder) => decoder.read(buffer),
-            FormatDecoder::Gzip(decoder) => decoder.read(buffer),
-            FormatDecoder::Br(decoder) => decoder.read(buffer),
+pub fn decompress<'a>(
+    encoding: Compression,
+    input: impl BufRead + Send + 'a,
+) -> io::Result<Box<dyn Read + Send + 'a>> {
+    Ok(match encoding {
+        Compression::None => Box::new(input),
+        Compression::Zstd => {
+            let mut decoder = zstd::Decoder::with_buffer(input)?;
+            decoder.window_log_max(ZSTD_WINDOW_LOG_MAX)?;
+            Box::new(decoder)
         }
-    }
+        Compression::Xz => {
+            let stream = Stream::new_stream_decoder(XZ_MEMORY_MAX, CONCATENATED)?;
+            Box::new(XzDecoder::new_stream(input, stream))
+        }
+        Compression::Bzip2 => Box::new(MultiBzDecoder::new(input)),
+        Compression::Gzip => Box::new(MultiGzDecoder::new(input)),
+        Compression::Br => {
+            let mut decoder = Decompressor::new(input, BROTLI_BUFFER);
+            // This extension is not in RFC 7932, and allows a window of 1 GiB.
+            decoder.set_parameter(BrotliDecoderParameter::BROTLI_DECODER_PARAM_LARGE_WINDOW, 0);
+            Box::new(decoder)
+        }
+    })
 }
 
 const ZSTD_WINDOW_LOG_MAX: u32 = 27;
@@ -180,7 +123,7 @@ mod tests {
 
     fn decode(encoding: Compression, bytes: &[u8]) -> io::Result<Vec<u8>> {
         let mut plain = Vec::new();
-        Decoder::new(encoding.into(), bytes)?.read_to_end(&mut plain)?;
+        decompress(encoding, bytes)?.read_to_end(&mut plain)?;
         Ok(plain)
     }
 
@@ -194,10 +137,7 @@ mod tests {
             let encoded = encode(encoding, &plain);
             assert_eq!(decode(encoding, &encoded).unwrap(), plain, "{encoding:?}");
             let marked = !matches!(encoding, Compression::None | Compression::Br);
-            assert_eq!(
-                ContentEncoding::sniff(&encoded),
-                marked.then_some(encoding.into())
-            );
+            assert_eq!(sniff(&encoded), marked.then_some(encoding));
         }
     }
 

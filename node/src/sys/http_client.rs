@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use attic_store::http_client::{HttpClient, HttpClientOptions, ProxySettings};
+use attic_store::narinfo::Compression;
 use bytes::{Bytes, BytesMut};
 use http_body_util::{BodyExt, Empty};
 use hyper::body::Incoming;
@@ -16,7 +17,7 @@ use rustls::ClientConfig;
 use tokio::time::timeout;
 use url::Url;
 
-use crate::sys::decode::{BodyDecodeError, ContentEncoding, decode_small};
+use crate::sys::decode::{BodyDecodeError, decode_small, parse_content_encoding};
 use crate::sys::redact::redact;
 
 use self::error::RedirectedOrigin;
@@ -39,16 +40,27 @@ pub(crate) struct DownloadClient {
 type FetchResult<T> = Result<T, FetchError>;
 
 /// How far a download has come, and what identifies its file, so that another request can continue it.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 pub(crate) struct ResumeState {
     /// The bytes already received, before any decoding. The caller advances this.
     pub(crate) offset: u64,
     /// Their content encoding.
-    pub(crate) encoding: ContentEncoding,
+    pub(crate) encoding: Compression,
     /// The file's ETag, unless it is weak (`W/`), since a weak one does not promise the same bytes.
     etag: Option<HeaderValue>,
     /// Total length, if known.
     len: Option<u64>,
+}
+
+impl Default for ResumeState {
+    fn default() -> Self {
+        Self {
+            offset: 0,
+            encoding: Compression::None,
+            etag: None,
+            len: None,
+        }
+    }
 }
 
 pub(crate) struct DownloadBody {
@@ -211,7 +223,7 @@ fn request(url: &Url, resume: &ResumeState) -> FetchResult<Request<Empty<Bytes>>
     }
     let mut request = Request::get(url.as_str()).header(USER_AGENT, AGENT);
     // A server that compresses on the fly applies ranges to the plain file, so an encoded download restarts at 0.
-    if resume.offset > 0 && resume.encoding == ContentEncoding::Identity {
+    if resume.offset > 0 && resume.encoding == Compression::None {
         request = request.header(RANGE, format!("bytes={}-", resume.offset));
         if let Some(etag) = &resume.etag {
             request = request.header(IF_RANGE, etag);
@@ -221,10 +233,10 @@ fn request(url: &Url, resume: &ResumeState) -> FetchResult<Request<Empty<Bytes>>
 }
 
 /// `None` for an unsupported encoding.
-fn encoding(response: &Response<Incoming>) -> Option<ContentEncoding> {
+fn encoding(response: &Response<Incoming>) -> Option<Compression> {
     match response.headers().get(CONTENT_ENCODING) {
-        Some(name) => ContentEncoding::from_content_encoding(name.to_str().ok()?),
-        None => Some(ContentEncoding::Identity),
+        Some(name) => parse_content_encoding(name.to_str().ok()?),
+        None => Some(Compression::None),
     }
 }
 

@@ -30,7 +30,7 @@ use tokio::runtime::Handle;
 use tokio::time::sleep;
 use url::Url;
 
-use crate::sys::decode::Decoder;
+use crate::sys::decode::decompress;
 use crate::sys::http_client::{DownloadClient, FetchError, ResumeState, RetryState};
 
 /// An HTTP client. Cheap to clone; clones share connections.
@@ -80,7 +80,7 @@ impl WebClient {
 pub struct WebFile {
     /// The download until the first read. Only its response tells which `decoder` it needs.
     unread: Option<RawDownload>,
-    decoder: Option<Decoder<RawDownload>>,
+    decoder: Option<Box<dyn Read + Send>>,
 }
 
 impl Read for WebFile {
@@ -90,7 +90,7 @@ impl Read for WebFile {
             transfer.fill_buf()?;
         }
         if let Some(transfer) = self.unread.take() {
-            self.decoder = Some(Decoder::new(transfer.resume.encoding, transfer)?);
+            self.decoder = Some(decompress(transfer.resume.encoding, transfer)?);
         }
         let decoder = self.decoder.as_mut().ok_or(io::ErrorKind::InvalidData)?;
         decoder.read(buffer)

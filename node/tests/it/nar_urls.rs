@@ -3,7 +3,7 @@
 use std::io::Read;
 
 use attic_node_core::api::AtticNarCompressions;
-use attic_node_core::sys::decode::{ContentEncoding, Decoder};
+use attic_node_core::sys::decode::decompress;
 use attic_node_core::testing::TestResponse;
 use attic_store::narinfo::Compression;
 use attic_store::{NarHash, NarInfo, StoreDir};
@@ -17,7 +17,7 @@ fn plain(reply: &TestResponse, compression: Compression) -> Vec<u8> {
     assert_eq!(reply.status, 200, "{compression}");
     assert!(reply.complete, "{compression}");
     let mut plain = Vec::new();
-    let decoder = Decoder::new(ContentEncoding::from(compression), &reply.body[..]);
+    let decoder = decompress(compression, &reply.body[..]);
     decoder.unwrap().read_to_end(&mut plain).unwrap();
     plain
 }

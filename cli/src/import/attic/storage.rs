@@ -10,7 +10,6 @@ use std::io::{BufReader, Read};
 use std::path::{Component, Path, PathBuf};
 
 use attic_node_core::objects::ReadOnlyBucket;
-use attic_node_core::sys::decode::ContentEncoding;
 use attic_store::narinfo::Compression;
 use serde::Deserialize;
 
@@ -27,7 +26,7 @@ pub(crate) enum AtticStorage {
 pub(super) struct StoredChunk {
     /// The file, as attic calls it.
     pub(super) name: String,
-    pub(super) encoding: ContentEncoding,
+    pub(super) encoding: Compression,
     /// Only used with directory storage.
     path: PathBuf,
 }
@@ -60,15 +59,15 @@ impl AtticStorage {
         };
         Ok(path.map(|path| StoredChunk {
             name,
-            encoding: compression.into(),
+            encoding: compression,
             path,
         }))
     }
 
     /// Opens a chunk file. Open bucket objects download concurrently.
-    pub(super) fn read(&self, chunk: &StoredChunk) -> Result<BufReader<Box<dyn Read>>> {
+    pub(super) fn read(&self, chunk: &StoredChunk) -> Result<BufReader<Box<dyn Read + Send>>> {
         let StoredChunk { name, path, .. } = chunk;
-        let reader: Box<dyn Read> = match self {
+        let reader: Box<dyn Read + Send> = match self {
             Self::Directory(_) => Box::new(File::open(path).map_err(read_error(path))?),
             Self::Bucket(objects) => Box::new(objects.read(name)),
         };

@@ -10,6 +10,7 @@ use std::time::Duration;
 use attic_p2p::control::REQUEST_DEADLINE;
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::record::PathRecord;
+use attic_store::narinfo::Compression;
 use attic_store::{ImportError, Lease, PathInfo};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
@@ -32,7 +33,7 @@ use crate::service::Services;
 use crate::service::access::member_rights;
 use crate::service::cluster::Cluster;
 use crate::service::push::signing::{CONCURRENT_PATHS_MAX, TOO_LONG, WRONG_TOKEN};
-use crate::sys::decode::{ContentEncoding, Decoder};
+use crate::sys::decode::decompress;
 use crate::sys::pipe::BodyReader;
 use crate::sys::task::spawn;
 
@@ -258,7 +259,7 @@ fn import_nar(
             tracing::debug!(peer = %from, nar = %pull.nar, why, "the transfer of a NAR to be signed failed");
         }
     });
-    let plain = Decoder::new(ContentEncoding::Zstd, body).map_err(Failure::internal)?;
+    let plain = decompress(Compression::Zstd, body).map_err(Failure::internal)?;
     // One extra byte is enough for the length check below.
     let mut plain = std::io::Read::take(plain, nar_size.saturating_add(1));
     let imported = local.store.import(lease, &mut plain);

@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::io::Read;
 use std::sync::Arc;
 
+use attic_store::narinfo::Compression;
 use attic_store::record::UploadName;
 use attic_store::{FileHash, ImportError, NarHash, NarInfo, Sha256, StorePathHash};
 use tokio::sync::SemaphorePermit;
@@ -18,7 +19,7 @@ use crate::fetch::download::spec::NarEncoding;
 use crate::fetch::resolve::NarQuery;
 use crate::service::errors::no_such_cache;
 use crate::service::push::{Publication, Push};
-use crate::sys::decode::{ContentEncoding, Decoder, MAGIC_LEN};
+use crate::sys::decode::{MAGIC_LEN, decompress, sniff};
 use crate::sys::pipe::BodyReader;
 use crate::sys::task::blocking;
 
@@ -42,7 +43,7 @@ pub(crate) fn store_nar(
     let lease = local.store.lease();
     let imported = {
         let compressed = std::io::BufReader::with_capacity(READ_LEN, start.chain(&mut body));
-        let plain = Decoder::new(encoding, compressed).map_err(Failure::internal)?;
+        let plain = decompress(encoding, compressed).map_err(Failure::internal)?;
         push.import(&lease, plain, &[])?
     };
     // Brotli stops at the end of its stream; the hash must cover trailing bytes too.
@@ -166,8 +167,8 @@ pub(crate) fn store_blob(push: &Push, key: &BlobKey, bytes: &[u8]) -> Result<(),
 }
 
 /// Detects a body's compression by its first bytes, since Nix names gzip files like plain ones.
-fn detect_encoding(start: &[u8], suffix: NarSuffix) -> Result<ContentEncoding, Failure> {
-    if let Some(encoding) = ContentEncoding::sniff(start) {
+fn detect_encoding(start: &[u8], suffix: NarSuffix) -> Result<Compression, Failure> {
+    if let Some(encoding) = sniff(start) {
         return Ok(encoding);
     }
     if start.starts_with(b"LZIP") || start.starts_with(b"\x04\x22\x4d\x18") {
@@ -177,8 +178,8 @@ fn detect_encoding(start: &[u8], suffix: NarSuffix) -> Result<ContentEncoding, F
         ));
     }
     match suffix {
-        NarSuffix::Br => Ok(ContentEncoding::Br),
-        NarSuffix::Plain => Ok(ContentEncoding::Identity),
+        NarSuffix::Br => Ok(Compression::Br),
+        NarSuffix::Plain => Ok(Compression::None),
         NarSuffix::Zstd | NarSuffix::Xz | NarSuffix::Bzip2 => Err(Failure::bad_request(
             "the file's compression does not match its name",
         )),

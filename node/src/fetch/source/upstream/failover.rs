@@ -13,6 +13,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
 use attic_p2p::link::{OUTAGE_MAX, PROBE_INTERVAL, Reachability};
+use attic_store::narinfo::Compression;
 use attic_store::{FileHash, PathInfo, Sha256};
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
@@ -25,7 +26,7 @@ use crate::fetch::source::upstream::health::UpstreamHealth;
 use crate::fetch::source::upstream::lookup::NarinfoLookups;
 use crate::fetch::source::upstream::narinfo::FoundNarinfo;
 use crate::fetch::source::upstream::permits::{DownloadPermit, DownloadPermits};
-use crate::sys::decode::{ContentEncoding, Decoder};
+use crate::sys::decode::decompress;
 use crate::sys::http_client::{FetchError, ResumeState, RetryState};
 use crate::sys::log::chain;
 use crate::sys::pipe::{BodyReader, PipeMessage};
@@ -83,7 +84,7 @@ struct DownloadAttempt {
     supplier: NarSupplier,
     /// The number of NAR bytes that earlier sources have supplied.
     begun_at: u64,
-    decoder: Decoder<HashingReader>,
+    decoder: Box<dyn Read + Send>,
     /// The [`BodyForwarder`] sets this before its channel closes, which is when the reader checks it.
     interruption: Arc<OnceLock<InterruptionCause>>,
     hash: Arc<Mutex<Sha256>>,
@@ -260,8 +261,8 @@ impl FailoverReader {
         let interruption = Arc::default();
         let content_encoding = Arc::new(OnceLock::new());
         let (narinfo, encoding) = match &supplier {
-            NarSupplier::Upstream(narinfo) => (narinfo, narinfo.compression.into()),
-            NarSupplier::Peer(_) => (&self.first, ContentEncoding::Zstd),
+            NarSupplier::Upstream(narinfo) => (narinfo, narinfo.compression),
+            NarSupplier::Peer(_) => (&self.first, Compression::Zstd),
         };
         let forwarder = BodyForwarder {
             lookups: Arc::clone(&self.lookups),
@@ -278,15 +279,15 @@ impl FailoverReader {
         // This waits for the response, which sets `content_encoding`. The first read returns any error again.
         let _ = body.fill_buf();
         let input: Box<dyn BufRead + Send> = match content_encoding.get() {
-            None | Some(ContentEncoding::Identity) => Box::new(body),
-            Some(outer) => Box::new(BufReader::new(Decoder::new(*outer, body)?)),
+            None | Some(Compression::None) => Box::new(body),
+            Some(outer) => Box::new(BufReader::new(decompress(*outer, body)?)),
         };
         let file = HashingReader {
             input,
             hash: Arc::clone(&hash),
         };
         Ok(DownloadAttempt {
-            decoder: Decoder::new(encoding, file)?,
+            decoder: decompress(encoding, file)?,
             begun_at: self.read_len,
             supplier,
             interruption,
@@ -335,7 +336,7 @@ struct BodyForwarder {
     control: Arc<TransferControl>,
     interruption: Arc<OnceLock<InterruptionCause>>,
     /// The HTTP content encoding, which is set before the first part. Nix decodes it before the narinfo's compression.
-    content_encoding: Arc<OnceLock<ContentEncoding>>,
+    content_encoding: Arc<OnceLock<Compression>>,
 }
 
 impl BodyForwarder {
