@@ -57,7 +57,7 @@ impl<'a> CacheContents<'a> {
         Self {
             store,
             cache,
-            shared: cache.settings.shared_as.zip(view),
+            shared: view.and_then(|view| Some((cache.settings.shared_as?, view))),
             removals,
             listed_removals: OnceCell::new(),
         }
