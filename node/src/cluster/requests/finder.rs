@@ -94,6 +94,7 @@ impl PathFinder {
         if self.context.view.is_hidden(cache, &hash) {
             return Err(MissReason::Removed);
         }
+        let queried = self.found_by_query(cache, &hash);
         let mut announced = Vec::new();
         // Most lookups are misses. Those read no log, and so need no blocking thread.
         if self.context.view.is_announced(cache, &hash) {
@@ -102,7 +103,6 @@ impl PathFinder {
             announced.extend(versions.into_iter().map(Arc::new));
         }
         // A path can have several versions with different NARs. The first that can be fetched now is taken.
-        let queried = self.found_by_query(cache, &hash);
         let mut known = announced.iter().cloned().chain(queried);
         if let Some(record) = known.find(|record| self.is_offered(&record.info.nar_hash)) {
             return Ok(record);
@@ -199,6 +199,7 @@ impl PathFinder {
         path: Option<StorePathHash>,
     ) -> Option<Arc<PathRecord>> {
         let look_up = || async {
+            let reported = self.nar_found_by_query(cache, nar);
             let view = self.context.view.clone();
             let announced = blocking(move || {
                 let named = path
@@ -206,7 +207,7 @@ impl PathFinder {
                     .filter(|record| record.info.nar_hash == nar);
                 named.or_else(|| view.nar_path(cache, &nar)).map(Arc::new)
             });
-            let record = (announced.await).or_else(|| self.nar_found_by_query(cache, nar));
+            let record = announced.await.or(reported);
             let view = &self.context.view;
             let record = record.filter(|record| !view.is_hidden(cache, record.info.path.hash()));
             record.ok_or(())
@@ -216,12 +217,13 @@ impl PathFinder {
 
     /// Returns the holders of a NAR, whether or not they are connected.
     pub(crate) fn all_holders(&self, nar: &NarHash) -> Vec<NodeId> {
-        let mut holders = self.context.view.holders(nar);
+        let mut holders = Vec::new();
         for reply in &self.state.lock().results {
             if reply.record.info.nar_hash == *nar {
                 holders.push(reply.from);
             }
         }
+        holders.extend(self.context.view.holders(nar));
         holders.sort();
         holders.dedup();
         holders
@@ -288,7 +290,8 @@ impl PathFinder {
         self.recent_result(|other| other == record).is_some()
     }
 
-    /// Drops cached replies for a path once the directory has an update for it.
+    /// Drops cached replies for a path once the directory has an update for it. So a caller that consults both must
+    /// read the replies first, or it may find a path in neither.
     pub(crate) fn forget(&self, cache: CacheId, hash: &StorePathHash) {
         let key = (cache, *hash);
         self.context.view.stop_hiding(key);

@@ -89,9 +89,10 @@ fn add_replica(
     let id = cache.id;
     let hash = record.info.path.hash();
     let nar = &record.info.nar_hash;
+    let is_reported = member.finder.was_found_by_query(record);
     let current = view.version(id, hash, NarTag::of(nar));
     let is_announced = current.is_some_and(|current| current.info.nar_hash == *nar);
-    if !(is_announced || member.finder.was_found_by_query(record)) || log.has_stopped() {
+    if !(is_announced || is_reported) || log.has_stopped() {
         return Ok(());
     }
     if !is_announced {

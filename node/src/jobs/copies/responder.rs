@@ -291,12 +291,13 @@ impl PromiseResponder {
             return Ok(KeepAction::Reply(reply));
         }
         let view = &self.member.context.view;
+        let reported = self.member.finder.found_by_query(cache.id, &version.hash);
         let record = match other {
             Some(_) => view.path(cache.id, &version.hash).map(Arc::new),
             None => view
                 .version(cache.id, &version.hash, version.nar)
                 .map(Arc::new)
-                .or_else(|| self.member.finder.found_by_query(cache.id, &version.hash)),
+                .or(reported),
         };
         let record = record.filter(|record| PathVersion::of(&record.info) == version);
         let freed = match &other {

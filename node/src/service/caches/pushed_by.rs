@@ -41,8 +41,10 @@ impl Services {
         let mut new = Vec::new();
         for info in infos {
             let hash = info.path.hash();
-            let reported = || Some(self.reported_path(cache, hash)?.info.clone());
-            let known = contents.info(hash)?.or_else(reported);
+            let reported = self.reported_path(cache, hash);
+            let known = contents
+                .info(hash)?
+                .or_else(|| Some(reported?.info.clone()));
             // Compare fingerprints, not only NAR hashes, since a bad push may change just the references.
             if known.is_none_or(|known| known.fingerprint(store_dir) != info.fingerprint(store_dir))
             {

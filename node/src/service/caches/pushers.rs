@@ -23,9 +23,10 @@ impl Services {
         cache: &Cache,
         info: &PathInfo,
     ) -> Result<FirstPushers, StoreError> {
+        let reported = self.reported_path(cache, info.path.hash());
         let pushers = self.local.contents(cache).pushers(info)?;
         if pushers.is_empty()
-            && let Some(reported) = self.reported_path(cache, info.path.hash())
+            && let Some(reported) = reported
             && reported.info.nar_hash == info.nar_hash
         {
             return Ok(reported.pushers.clone());

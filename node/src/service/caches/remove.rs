@@ -171,11 +171,9 @@ pub(super) fn await_record(
 ) -> Result<Option<CachedPath>, StoreError> {
     let started = Instant::now();
     loop {
+        let is_reported = services.reported_path(cache, hash).is_some();
         let found = find()?;
-        if found.is_some()
-            || services.reported_path(cache, hash).is_none()
-            || started.elapsed() > GOSSIP_WAIT_MAX
-        {
+        if found.is_some() || !is_reported || started.elapsed() > GOSSIP_WAIT_MAX {
             return Ok(found);
         }
         std::thread::sleep(GOSSIP_PAUSE);
