@@ -24,6 +24,8 @@ pub struct NetworkStatus {
     pub is_seeking: bool,
     /// Whether this machine has had an address on a network, and has none now.
     pub has_lost_network: bool,
+    /// When this machine last got an address again, after it had lost its network.
+    pub network_returned_at: Option<Instant>,
     /// In a large cluster, the members that this node tries to stay connected to. `None` means all members.
     pub persistent_peers: Option<Arc<BTreeSet<NodeId>>>,
     /// Totals since the start.

@@ -514,6 +514,9 @@ impl<'a> SwarmTask<'a> {
     fn publish_status(&mut self) {
         self.state.is_seeking = self.searches.is_seeking_any();
         let has_network = self.listen_addresses.iter().any(is_on_network);
+        if has_network && self.state.has_network == Some(false) {
+            self.state.network_returned_at = Some(Instant::now());
+        }
         if has_network || self.state.has_network.is_some() {
             self.state.has_network = Some(has_network);
         }

@@ -319,7 +319,10 @@ impl NixStoreSource {
 
     /// A match in a filter may be wrong, so it is worth a wait only if Nix cannot reach any other substituter either.
     fn unconfirmed_miss(&self, (cache, hash): PathKey) -> Miss {
-        if !self.context.network.status().has_lost_network {
+        let status = self.context.network.status();
+        let returned_at = status.network_returned_at;
+        let is_reconnecting = returned_at.is_some_and(|at| at.elapsed() < RECONNECT_MAX);
+        if !status.has_lost_network && !is_reconnecting {
             return Miss::UNKNOWN;
         }
         let mut members = self.members.lock().clone();
@@ -328,6 +331,7 @@ impl NixStoreSource {
         if sharers.is_empty() || self.context.best_reachability(&sharers) == Reachability::GivenUp {
             return Miss::UNKNOWN;
         }
+        self.context.probe(&sharers);
         Miss::NotYet(MissReason::HoldersUnreachable)
     }
 
@@ -523,5 +527,7 @@ const MEMBERS_MAX: usize = 4;
 const SYNC_DEADLINE_MIN: Duration = Duration::from_secs(1);
 /// A transfer goes on for this long after its last client has left, so that the client can reconnect.
 const LINGER: Duration = Duration::from_secs(2);
+/// After the network has returned, the members on it are connected again within this time.
+const RECONNECT_MAX: Duration = Duration::from_secs(3);
 const OFFERED_FOR: Duration = Duration::from_secs(3600);
 const OFFERED_MAX: usize = 16_384;

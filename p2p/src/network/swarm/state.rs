@@ -50,6 +50,7 @@ pub(crate) struct PersistentNetworkState {
     pub(crate) is_seeking: bool,
     /// This is `None` until the machine first has an address on a network.
     pub(crate) has_network: Option<bool>,
+    pub(crate) network_returned_at: Option<Instant>,
     status: watch::Sender<Arc<NetworkStatus>>,
 }
 
@@ -93,6 +94,7 @@ impl PersistentNetworkState {
             tried_all: false,
             is_seeking: false,
             has_network: None,
+            network_returned_at: None,
             status,
         }
     }
@@ -206,6 +208,7 @@ impl PersistentNetworkState {
             tried_all: self.tried_all,
             is_seeking: self.is_seeking,
             has_lost_network: self.has_network == Some(false),
+            network_returned_at: self.network_returned_at,
             persistent_peers: self.dialer.persistent_peers(),
             peers,
             listen_addresses,
