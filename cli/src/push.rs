@@ -22,7 +22,7 @@ use attic_store::cache_name::CacheName;
 use attic_store::chunker::CHUNKER_VERSION;
 use attic_store::frame::FrameEncoder;
 use attic_store::narinfo::PathInfo;
-use attic_store::store_path::{StoreDir, StorePath, StorePathHash};
+use attic_store::store_path::{StoreDir, StorePath};
 use thiserror::Error;
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
@@ -142,8 +142,6 @@ pub struct PlannedPush {
     pub(crate) removed: Vec<LocalPath>,
     /// The paths that a [`PathFilter`] has left out, with reasons. They are not in `paths` either.
     pub(crate) excluded: Vec<(PathInfo, String)>,
-    /// The paths that must not be sent unless the user names them, with reasons. They are not in `paths` either.
-    pub(crate) held_back: Vec<(StorePath, String)>,
     /// Replaces the local store as the source of NARs. An unreadable NAR then fails only its own
     /// path, and no logs or debug information are sent.
     pub(crate) nars: Option<Arc<dyn NarSource>>,
@@ -201,7 +199,6 @@ impl PlannedPush {
             paths,
             removed,
             excluded: Vec::new(),
-            held_back: Vec::new(),
             nars: None,
             failed_earlier: BTreeSet::new(),
         };
@@ -254,15 +251,6 @@ impl PlannedPush {
         Ok(plan)
     }
 
-    /// Takes the paths that are now `excluded` or `held_back` out of the plan.
-    pub(crate) fn drop_unsent(&mut self) {
-        let excluded = self.excluded.iter().map(|(info, _)| &info.path);
-        let held_back = self.held_back.iter().map(|(path, _)| path);
-        let unsent: BTreeSet<&StorePath> = excluded.chain(held_back).collect();
-        self.paths
-            .retain(|planned| !unsent.contains(&planned.path.info.path));
-    }
-
     /// Returns the paths of private caches that this push makes public. The node says if there can be any.
     pub(crate) async fn disclosed_private_paths(&self) -> Result<Vec<&StorePath>, ClientError> {
         if !self.reply.check_private {
@@ -291,18 +279,17 @@ impl PlannedPush {
             .map(|planned| &planned.path)
     }
 
-    /// The paths of the plan that the cache has after this push. The list is empty unless the cache is private.
-    pub(crate) fn private_paths(&self) -> Vec<StorePathHash> {
-        if !self.reply.is_private {
-            return Vec::new();
-        }
-        let mut hashes = Vec::new();
-        for PlannedPushPath { path, decision } in &self.paths {
-            if matches!(decision, SendDecision::Send { .. } | SendDecision::Cached) {
-                hashes.push(*path.info.path.hash());
-            }
-        }
-        hashes
+    /// The paths of the plan that the cache has after this push.
+    pub(crate) fn cached_afterwards(&self) -> impl Iterator<Item = &PathInfo> {
+        self.paths
+            .iter()
+            .filter(|planned| {
+                matches!(
+                    planned.decision,
+                    SendDecision::Send { .. } | SendDecision::Cached
+                )
+            })
+            .map(|planned| &planned.path.info)
     }
 
     /// Whether a path to send has no signature by the cache's key.
@@ -312,18 +299,6 @@ impl PlannedPush {
             let mut signatures = path.info.signatures.iter();
             signatures.all(|signature| Some(signature.key_name()) != key)
         })
-    }
-
-    /// Whether any of these paths still needs a copy on another member or in the cluster's S3 bucket.
-    pub(crate) fn is_any_only_here(&self, paths: &[StorePath]) -> bool {
-        let only_here: BTreeSet<_> = self.reply.only_here.iter().collect();
-        paths.iter().any(|path| only_here.contains(path.hash()))
-    }
-
-    /// Whether another member has any of these paths, but neither the bucket nor a server does.
-    pub(crate) fn is_any_not_on_server(&self, paths: &[StorePath]) -> bool {
-        let not_on_server: BTreeSet<_> = self.reply.not_on_server.iter().collect();
-        paths.iter().any(|path| not_on_server.contains(path.hash()))
     }
 
     /// Whether build logs that this push sends would reach no other member.
@@ -349,14 +324,8 @@ impl PlannedPush {
         observer: Arc<dyn PushObserver>,
     ) -> Result<Vec<(StorePath, String)>, PushError> {
         // Collect the content-addressed paths that will be in the cache, since they may have realisations to send.
-        let mut outputs = BTreeSet::new();
-        for PlannedPushPath { path, decision } in &self.paths {
-            if matches!(decision, SendDecision::Send { .. } | SendDecision::Cached)
-                && path.info.ca.is_some()
-            {
-                outputs.insert(path.info.path.clone());
-            }
-        }
+        let addressed = self.cached_afterwards().filter(|info| info.ca.is_some());
+        let mut outputs: BTreeSet<_> = addressed.map(|info| info.path.clone()).collect();
         let client = self.client.with_retries(RetryPolicy::PERSISTENT);
         let cache = self.cache.clone();
         let failed = self.push_paths(options, Arc::clone(&observer)).await?;

@@ -161,7 +161,14 @@ pub(crate) fn report_too_large(
 /// Tells this machine's node, if it has one, which paths go from here to a private cache, so that it keeps them out of
 /// public ones. If the cache belongs to a tenant, they would look like the tenant's own pushes.
 pub(crate) async fn report_private_push(context: &Context, plan: &PlannedPush) {
-    for paths in plan.private_paths().chunks(PLAN_PATHS_MAX) {
+    if !plan.reply.is_private {
+        return;
+    }
+    let hashes: Vec<_> = plan
+        .cached_afterwards()
+        .map(|info| *info.path.hash())
+        .collect();
+    for paths in hashes.chunks(PLAN_PATHS_MAX) {
         let Ok(node) = context.own_node_client() else {
             return;
         };

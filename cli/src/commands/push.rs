@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use attic_node_core::auto_push::policy::inputs::InputGraph;
 use attic_store::StorePath;
 
 use self::selection::{PathSelection, UnusableArguments, may_build, path_arguments, select};
-use self::wait::ReplicationWaitResult;
 use crate::args::{PushArgs, PushWaitCondition};
 use crate::client::Client;
 use crate::context::Context;
@@ -23,6 +23,7 @@ use crate::sending::{
     empty_plan, new_observer, report_private_push, report_skipped, report_too_large,
     upstream_skip_hint, warn_of_disclosed, warn_of_quarantined,
 };
+use crate::steps::copies;
 use crate::steps::private_builds::reserver::BuildReserver;
 use crate::steps::watch_builds::ExecBuildWatcher;
 use crate::steps::watch_builds::dir::private_dir;
@@ -53,22 +54,23 @@ pub(super) async fn run(context: &Context, args: PushArgs) -> Result<()> {
     if args.build_closure {
         ui.note("Not included is what Nix builds during evaluation (import from derivation); `attic-node exec` pushes that too.");
     }
-    let push = PushInvocation {
+    let mut push = PushInvocation {
         context,
         args: &args,
         client,
         store,
         unusable,
+        held_back: Vec::new(),
+        tally: DecisionTally::default(),
     };
     // Nix marks the paths that it has built locally as "ultimate".
     let builds = BuildInputReporter::of(&closure, |path| path.registration.is_ultimate);
     let plan = push.make_plan(closure, &arguments).await?;
-    let tally = DecisionTally::from_plan(plan.as_ref().map_or(&[][..], |plan| &plan.paths[..]));
-    report::print_plan(ui, &args, push.client.endpoint(), tally)?;
+    report::print_plan(&push)?;
     if args.dry_run {
-        push.explain(plan, tally).await
+        push.explain(plan).await
     } else {
-        push.send(plan, builds, tally).await
+        push.send(plan, builds).await
     }
 }
 
@@ -113,12 +115,15 @@ struct PushInvocation<'a> {
     client: Client,
     store: LocalStore,
     unusable: UnusableArguments,
+    /// The paths that must not be sent unless the user names them, with reasons. They are not in the plan.
+    held_back: Vec<(StorePath, String)>,
+    tally: DecisionTally,
 }
 
 impl PushInvocation<'_> {
     /// Returns `None` if there are no paths.
     async fn make_plan(
-        &self,
+        &mut self,
         closure: Closure,
         arguments: &BTreeSet<StorePath>,
     ) -> Result<Option<PlannedPush>> {
@@ -136,7 +141,8 @@ impl PushInvocation<'_> {
         let mut plan = planned
             .await
             .map_err(|error| error.for_push_to(&args.cache))?;
-        unnamed::hold_back(self.context, args, &self.store, arguments, &mut plan).await?;
+        unnamed::hold_back(self, arguments, &mut plan).await?;
+        self.tally = DecisionTally::from_plan(&plan.paths);
         let ui = &self.context.ui;
         warn_of_disclosed(ui, &plan).await?;
         warn_of_quarantined(ui, &plan);
@@ -145,17 +151,12 @@ impl PushInvocation<'_> {
     }
 
     /// Prints the plan of a dry run, and closes its session on the node.
-    async fn explain(&self, plan: Option<PlannedPush>, tally: DecisionTally) -> Result<()> {
-        let ui = &self.context.ui;
+    async fn explain(&self, plan: Option<PlannedPush>) -> Result<()> {
         let planned = plan.as_ref().map_or(&[][..], |plan| &plan.paths[..]);
         let excluded = plan.as_ref().map_or(&[][..], |plan| &plan.excluded[..]);
-        let held_back = plan.as_ref().map_or(&[][..], |plan| &plan.held_back[..]);
-        let bad = (self.unusable.reasons.len() + held_back.len()) as u64 + tally.too_large;
-        report::print_dry_run(ui, self.args, planned, excluded, held_back, &self.unusable)?;
-        unnamed::hint(ui, self.args, &self.store.store_dir, held_back);
-        if let Some(left_out) = upstream_skip_hint(planned) {
-            ui.hint(left_out);
-        }
+        let bad = self.count_unplanned() + self.tally.too_large;
+        report::print_dry_run(self, planned, excluded)?;
+        self.print_hints(upstream_skip_hint(planned));
         if let Some(plan) = plan {
             plan.abandon().await?;
         }
@@ -166,19 +167,11 @@ impl PushInvocation<'_> {
         Ok(())
     }
 
-    async fn send(
-        &self,
-        plan: Option<PlannedPush>,
-        builds: BuildInputReporter,
-        tally: DecisionTally,
-    ) -> Result<()> {
+    async fn send(&self, plan: Option<PlannedPush>, builds: BuildInputReporter) -> Result<()> {
         let ui = &self.context.ui;
         let args = self.args;
         let planned = plan.as_ref().map_or(&[][..], |plan| &plan.paths[..]);
         let excluded = plan.as_ref().map_or(0, |plan| plan.excluded.len() as u64);
-        let held_back = plan
-            .as_ref()
-            .map_or(Vec::new(), |plan| plan.held_back.clone());
         let left_out = upstream_skip_hint(planned);
         // `--wait` covers all paths except those that are left to an upstream cache, or that fail.
         let mut awaited: Vec<StorePath> = planned
@@ -188,51 +181,35 @@ impl PushInvocation<'_> {
             .collect();
         // Without `--wait`, the user is told if the paths still depend on this machine.
         let outlook = match &plan {
-            _ if !self.client.is_on_this_machine() => None,
-            Some(plan) if plan.is_any_only_here(&awaited) => Some("only here so far"),
-            Some(plan) if plan.is_any_not_on_server(&awaited) => {
-                Some("not known to be on a server yet")
-            }
+            Some(plan) if self.client.is_on_this_machine() => report::outlook(plan, &awaited),
             Some(_) | None => None,
         };
         let observer = new_observer(ui, args.json, true);
         let failed = self.upload(plan, builds, &observer).await?;
         awaited.retain(|path| failed.iter().all(|(failed, _)| failed != path));
         let awaits_any = !awaited.is_empty();
-        let ReplicationWaitResult {
-            is_with_team,
-            not_durable,
-        } = wait::after_push(ui, &self.client, args, awaited).await?;
+        let deadline = Instant::now() + Duration::from_secs(args.wait_timeout.seconds());
+        let mut not_durable = Vec::new();
+        let safety = match args.wait {
+            Some(PushWaitCondition::Copied) => {
+                let hashes: Vec<_> = awaited.iter().map(|path| *path.hash()).collect();
+                let copied = copies::wait(ui, &self.client, &args.cache, Some(&hashes), deadline);
+                (copied.await? && awaits_any).then(|| "safely copied.".to_owned())
+            }
+            Some(PushWaitCondition::Durable) => {
+                not_durable = wait::until_durable(self, awaited, deadline).await?;
+                (not_durable.is_empty() && awaits_any).then(|| "in the bucket.".to_owned())
+            }
+            None => outlook.map(|outlook| format!("{outlook}. {HOW_TO_WAIT}")),
+        };
         if excluded > 0 && !args.json {
             ui.note(format_args!("Excluded {}", count(excluded, "path")));
         }
-        let summary = observer.summary();
-        let concluded = report::print_result(
-            ui,
-            args,
-            tally,
-            &failed,
-            &held_back,
-            &self.unusable,
-            summary,
-        );
-        unnamed::hint(ui, args, &self.store.store_dir, &held_back);
-        if let Some(left_out) = left_out {
-            ui.hint(left_out);
-        }
+        let concluded = report::print_result(self, &failed, observer.summary());
+        self.print_hints(left_out);
         concluded?;
-        match (args.wait, outlook) {
-            _ if args.json => {}
-            (Some(PushWaitCondition::Copied), _) if awaits_any && is_with_team => {
-                ui.note("The paths are safely copied.")
-            }
-            (Some(PushWaitCondition::Durable), _) if awaits_any && not_durable.is_empty() => {
-                ui.note("The paths are in the bucket.")
-            }
-            (None, Some(outlook)) => {
-                ui.note(format_args!("The paths are {outlook}. {HOW_TO_WAIT}"))
-            }
-            _ => {}
+        if !args.json {
+            ui.notes(safety.map(|safety| format!("The paths are {safety}")));
         }
         for path in &not_durable {
             ui.note(format_args!("not durable: {path}"));
@@ -264,13 +241,13 @@ impl PushInvocation<'_> {
         for (info, reason) in &plan.excluded {
             observer.event(&PushEvent::Excluded(info, reason));
         }
-        for (path, reason) in &plan.held_back {
+        for (path, reason) in &self.held_back {
             observer.event(&PushEvent::Failed(path, reason));
         }
         report_skipped(&**observer, &plan.paths);
         let too_large = report_too_large(&**observer, &plan.paths);
         wait::check(&self.client, args).await?;
-        wait::await_signer(&self.context.ui, &plan, args, &self.store.store_dir).await?;
+        wait::await_signer(self, &plan).await?;
         // For a private cache, the local node must remember that these paths are private.
         report_private_push(self.context, &plan).await;
         let sends_any = plan.to_send().next().is_some();
@@ -285,6 +262,18 @@ impl PushInvocation<'_> {
         }
         failed.extend(too_large);
         Ok(failed)
+    }
+
+    /// Counts the failures that are not in the plan.
+    fn count_unplanned(&self) -> u64 {
+        (self.unusable.reasons.len() + self.held_back.len()) as u64
+    }
+
+    /// Says how to send the paths that were held back, and those that were `left_out` for an upstream cache.
+    fn print_hints(&self, left_out: Option<String>) {
+        for hint in unnamed::hint(self).into_iter().chain(left_out) {
+            self.context.ui.hint(hint);
+        }
     }
 }
 

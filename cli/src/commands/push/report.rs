@@ -1,17 +1,18 @@
 //! Prints what `push` is going to do, and what it has done.
 
+use std::collections::BTreeSet;
+
 use attic_store::cache_name::CacheName;
 use attic_store::narinfo::PathInfo;
-use attic_store::store_path::StorePath;
+use attic_store::store_path::{StorePath, StorePathHash};
 use serde_json::json;
 
-use super::selection::UnusableArguments;
+use super::PushInvocation;
 use crate::args::PushArgs;
-use crate::client::Endpoint;
 use crate::exit::{CliError, Result};
 use crate::format::{bytes, count, suffix};
 use crate::push::PlannedPush;
-use crate::push::plan::{DecisionTally, PlannedPushPath, SendDecision};
+use crate::push::plan::{PlannedPushPath, SendDecision};
 use crate::sending::print_dry_run_line;
 use crate::ui::Ui;
 use crate::ui::terminal_size::width;
@@ -28,12 +29,21 @@ pub(super) fn warn_if_not_shared(ui: &Ui, plan: &PlannedPush, args: &PushArgs) {
     }
 }
 
-pub(super) fn print_plan(
-    ui: &Ui,
-    args: &PushArgs,
-    endpoint: &Endpoint,
-    tally: DecisionTally,
-) -> Result<()> {
+/// Says in what way some of `paths` will still depend on this machine after the push.
+pub(super) fn outlook(plan: &PlannedPush, paths: &[StorePath]) -> Option<&'static str> {
+    let has_any = |listed: &[StorePathHash]| {
+        let listed: BTreeSet<_> = listed.iter().collect();
+        paths.iter().any(|path| listed.contains(path.hash()))
+    };
+    if has_any(&plan.reply.only_here) {
+        return Some("only here so far");
+    }
+    has_any(&plan.reply.not_on_server).then_some("not known to be on a server yet")
+}
+
+pub(super) fn print_plan(push: &PushInvocation) -> Result<()> {
+    let PushInvocation { args, tally, .. } = push;
+    let ui = &push.context.ui;
     let cache = &args.cache;
     let cached = tally.cached;
     let upstream = tally.upstream;
@@ -45,7 +55,7 @@ pub(super) fn print_plan(
     }
     if tally.send > 0 && !args.dry_run {
         let paths = count(tally.send, "path");
-        let node = endpoint.display_name();
+        let node = push.client.endpoint().display_name();
         let what = format!("⚙️ Pushing {paths} to \"{cache}\" on \"{node}\"");
         let rest = format!("({cached} already cached, {upstream} in upstream)...");
         let line = format!("{what} {rest}");
@@ -58,17 +68,17 @@ pub(super) fn print_plan(
 }
 
 pub(super) fn print_dry_run(
-    ui: &Ui,
-    args: &PushArgs,
+    push: &PushInvocation,
     plan: &[PlannedPushPath],
     excluded: &[(PathInfo, String)],
-    held_back: &[(StorePath, String)],
-    unusable: &UnusableArguments,
 ) -> Result<()> {
-    let held_back = held_back
+    let PushInvocation { args, tally, .. } = push;
+    let ui = &push.context.ui;
+    let held_back = push
+        .held_back
         .iter()
         .map(|(path, reason)| (path.to_string(), reason.clone()));
-    for (argument, reason) in unusable.reasons.clone().into_iter().chain(held_back) {
+    for (argument, reason) in push.unusable.reasons.clone().into_iter().chain(held_back) {
         if args.json {
             ui.json(&json!({
                 "event": "path", "path": argument, "status": "fail", "reason": reason,
@@ -84,7 +94,6 @@ pub(super) fn print_dry_run(
     for (info, reason) in excluded {
         print_dry_run_line(ui, args.json, info, "skip", Some(reason))?;
     }
-    let tally = DecisionTally::from_plan(plan);
     let paths = count(tally.send, "path");
     let skipped = tally.cached + tally.upstream + excluded.len() as u64;
     let summary = format!("{paths} to push, {skipped} to skip; nothing was pushed");
@@ -110,17 +119,15 @@ fn describe(decision: &SendDecision, cache: &CacheName) -> (&'static str, String
 }
 
 pub(super) fn print_result(
-    ui: &Ui,
-    args: &PushArgs,
-    tally: DecisionTally,
+    push: &PushInvocation,
     failed: &[(StorePath, String)],
-    held_back: &[(StorePath, String)],
-    unusable: &UnusableArguments,
     summary: Option<String>,
 ) -> Result<()> {
+    let PushInvocation { args, tally, .. } = push;
+    let ui = &push.context.ui;
     let cached = tally.cached;
     let upstream = tally.upstream;
-    let unplanned = (held_back.len() + unusable.reasons.len()) as u64;
+    let unplanned = push.count_unplanned();
     let total = tally.send + tally.too_large + unplanned;
     let missed = failed.len() as u64 + unplanned;
     if args.json {
@@ -140,15 +147,15 @@ pub(super) fn print_result(
         return Ok(());
     }
     ui.notes(summary.map(|summary| format!("Pushed {summary}")));
-    for (argument, reason) in &unusable.reasons {
+    for (argument, reason) in &push.unusable.reasons {
         ui.note(format_args!("not pushed: {argument}: {reason}"));
     }
-    for (path, reason) in failed.iter().chain(held_back) {
+    for (path, reason) in failed.iter().chain(&push.held_back) {
         ui.note(format_args!("not pushed: {path}: {reason}"));
     }
     Err(CliError::NotPushed {
         failed: missed,
         total,
-        invalid: unusable.invalid,
+        invalid: push.unusable.invalid,
     })
 }

@@ -3,23 +3,18 @@
 use std::collections::BTreeSet;
 
 use attic_node_core::auto_push::policy::attributes::PushTrigger;
-use attic_store::{StoreDir, StorePath};
+use attic_store::StorePath;
 
-use crate::args::PushArgs;
-use crate::context::Context;
+use super::PushInvocation;
 use crate::exit::Result;
-use crate::nix::LocalStore;
 use crate::push::PlannedPush;
 use crate::queue::backlog::{QueueBatch, QueueEntry};
 use crate::shell::file_option;
-use crate::ui::Ui;
 use crate::unattended::evaluator::PushPolicyEvaluator;
 
 /// Takes such paths out of `plan`, with all that need them.
 pub(super) async fn hold_back(
-    context: &Context,
-    args: &PushArgs,
-    store: &LocalStore,
+    push: &mut PushInvocation<'_>,
     arguments: &BTreeSet<StorePath>,
     plan: &mut PlannedPush,
 ) -> Result<()> {
@@ -31,10 +26,10 @@ pub(super) async fn hold_back(
     }
     // The plan has applied the filter, and has only the paths that were selected.
     let evaluator = PushPolicyEvaluator::new(
-        context,
-        args.cache.clone(),
+        push.context,
+        push.args.cache.clone(),
         Default::default(),
-        store.clone(),
+        push.store.clone(),
         PushTrigger::Manual,
     );
     let named = |path: &StorePath| (path.clone(), QueueEntry::default());
@@ -44,28 +39,28 @@ pub(super) async fn hold_back(
     let evaluation = evaluator
         .evaluate_planned(&plan.client, reply, planned, &batch, &QueueBatch::new())
         .await?;
+    let mut kept = BTreeSet::new();
     for (index, planned) in evaluation.planned.iter().enumerate() {
         let info = &planned.path.info;
         if let Some(reason) = evaluation.hold_reason(index) {
-            plan.held_back.push((info.path.clone(), reason));
+            push.held_back.push((info.path.clone(), reason));
         } else if let Some(reason) = evaluation.explain_omission(index) {
             plan.excluded.push((info.clone(), reason));
+        } else {
+            kept.insert(&info.path);
         }
     }
-    plan.drop_unsent();
+    plan.paths
+        .retain(|planned| kept.contains(&planned.path.info.path));
     Ok(())
 }
 
-/// Prints the command that sends the paths that were held back.
-pub(super) fn hint(
-    ui: &Ui,
-    args: &PushArgs,
-    store_dir: &StoreDir,
-    held_back: &[(StorePath, String)],
-) {
-    if held_back.is_empty() {
-        return;
+/// Names the command that sends the paths that were held back.
+pub(super) fn hint(push: &PushInvocation) -> Option<String> {
+    if push.held_back.is_empty() {
+        return None;
     }
+    let args = push.args;
     let mut command = format!("attic-node push {}", args.cache);
     command += &file_option("--store", args.send.store.as_deref());
     command += &args.send.filter.for_shell();
@@ -75,10 +70,10 @@ pub(super) fn hint(
     if args.send.ignore_upstream_cache_filter {
         command += " --ignore-upstream-cache-filter";
     }
-    for (path, _) in held_back {
-        command += &format!(" {}", path.full(store_dir));
+    for (path, _) in &push.held_back {
+        command += &format!(" {}", path.full(&push.store.store_dir));
     }
-    ui.hint(format_args!(
+    Some(format!(
         "a private or quarantined path is sent only if you name it; if all readers of the cache may have these, run `{command}`"
-    ));
+    ))
 }

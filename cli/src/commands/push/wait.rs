@@ -5,16 +5,16 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use attic_node_core::api::bucket::{AwaitUploadRequest, DURABLE_PATHS_MAX};
-use attic_store::{StoreDir, StorePath, StorePathHash};
+use attic_store::{StorePath, StorePathHash};
 use tokio::time::sleep;
 
+use super::PushInvocation;
 use crate::args::{PushArgs, PushWaitCondition};
 use crate::client::Client;
 use crate::exit::{CliError, Result};
 use crate::push::PlannedPush;
 use crate::sending::empty_plan;
 use crate::steps::copies;
-use crate::ui::Ui;
 
 /// Fails if the wait that `--wait` requests could never end. For the bucket, waiting for no paths finds that out.
 pub(super) async fn check(client: &Client, args: &PushArgs) -> Result<()> {
@@ -33,56 +33,20 @@ pub(super) async fn check(client: &Client, args: &PushArgs) -> Result<()> {
     Ok(())
 }
 
-#[derive(Default)]
-pub(super) struct ReplicationWaitResult {
-    /// Whether `--wait=copied` has seen that the paths are safe without this machine.
-    pub(super) is_with_team: bool,
-    /// The paths that did not reach the bucket in time.
-    pub(super) not_durable: Vec<StorePath>,
-}
-
-/// Waits for the condition that `--wait` names, if any.
-pub(super) async fn after_push(
-    ui: &Ui,
-    client: &Client,
-    args: &PushArgs,
-    paths: Vec<StorePath>,
-) -> Result<ReplicationWaitResult> {
-    let mut waited = ReplicationWaitResult::default();
-    match args.wait {
-        Some(PushWaitCondition::Copied) => {
-            let hashes: Vec<StorePathHash> = paths.iter().map(|path| *path.hash()).collect();
-            let deadline = Instant::now() + Duration::from_secs(args.wait_timeout.seconds());
-            waited.is_with_team =
-                copies::wait(ui, client, &args.cache, Some(&hashes), deadline).await?;
-        }
-        Some(PushWaitCondition::Durable) => {
-            waited.not_durable = wait_until_durable(ui, client, args, paths).await?
-        }
-        None => {}
-    }
-    Ok(waited)
-}
-
 /// Waits until a member with the cache's signing key is connected, if the push needs one to publish its paths.
-pub(super) async fn await_signer(
-    ui: &Ui,
-    plan: &PlannedPush,
-    args: &PushArgs,
-    store_dir: &StoreDir,
-) -> Result<()> {
+pub(super) async fn await_signer(push: &PushInvocation<'_>, plan: &PlannedPush) -> Result<()> {
     if !plan.reply.lacks_signer || !plan.needs_signer() {
         return Ok(());
     }
-    let wait_max = match args.wait {
-        Some(_) => Duration::from_secs(args.wait_timeout.seconds()),
+    let wait_max = match push.args.wait {
+        Some(_) => Duration::from_secs(push.args.wait_timeout.seconds()),
         None => SIGNER_WAIT_MAX,
     };
     let deadline = Instant::now() + wait_max;
-    let _waiting = ui.wait("Waiting for a signer");
+    let _waiting = push.context.ui.wait("Waiting for a signer");
     while Instant::now() < deadline {
         sleep(SIGNER_WAIT_MAX / 10).await;
-        let now = empty_plan(&plan.client, &plan.cache, store_dir).await?;
+        let now = empty_plan(&plan.client, &plan.cache, &push.store.store_dir).await?;
         if !now.lacks_signer {
             return Ok(());
         }
@@ -94,14 +58,14 @@ pub(super) async fn await_signer(
     ))
 }
 
-/// Waits until the bucket has these paths. Returns the paths still missing at the timeout.
-async fn wait_until_durable(
-    ui: &Ui,
-    client: &Client,
-    args: &PushArgs,
+/// Waits until the bucket has these paths. Returns the paths still missing at the deadline.
+pub(super) async fn until_durable(
+    push: &PushInvocation<'_>,
     paths: Vec<StorePath>,
+    deadline: Instant,
 ) -> Result<Vec<StorePath>> {
-    let deadline = Instant::now() + Duration::from_secs(args.wait_timeout.seconds());
+    let PushInvocation { args, client, .. } = push;
+    let ui = &push.context.ui;
     let mut left: BTreeMap<StorePathHash, StorePath> =
         paths.into_iter().map(|path| (*path.hash(), path)).collect();
     let _waiting = (!args.json).then(|| ui.wait("Waiting for the bucket"));
