@@ -15,7 +15,7 @@ use rustix::process::geteuid;
 use self::apply::DaemonRestart;
 use self::caches::NodeCaches;
 use self::changes::ChangeReporter;
-use self::conf::{ConfScope, FOLLOWED_FILE, SystemConfKind};
+use self::conf::{ConfScope, DaemonConfFile, FOLLOWED_FILE};
 use self::lock::MachineLock;
 use self::observe::MachineSnapshot;
 use self::setup::MachineSetup;
@@ -126,7 +126,7 @@ pub(crate) fn pending_key_updates(scope: ConfScope, node: &NodeCaches) -> Result
 pub(crate) async fn refresh(ui: &Ui, client: &Client, renamed: &[RenamedCache]) -> Result<()> {
     let mut scopes = Vec::new();
     scopes.extend(home::nix_conf().map(ConfScope::User));
-    if let SystemConfKind::File(file) = SystemConfKind::find()
+    if let Some(file) = DaemonConfFile::find()
         && geteuid().is_root()
     {
         scopes.push(ConfScope::System(file));

@@ -5,7 +5,7 @@
 //! that file, and launchd runs nothing when a service ends. Holding the port open would make Nix wait for a response.
 
 use crate::context::{Context, endpoint_at};
-use crate::machine::conf::SystemConfKind;
+use crate::machine::conf::DaemonConfFile;
 use crate::machine::narinfo_cache;
 use crate::nix_conf::node_url;
 
@@ -14,7 +14,7 @@ pub(super) fn run(context: &Context) {
     let endpoint = config.and_then(|config| endpoint_at(config.http.listen));
     let mut nodes: Vec<_> = endpoint.iter().map(ToString::to_string).collect();
     // Also take the URLs from nix.conf, since an invalid configuration may be the reason why the node is down.
-    if let SystemConfKind::File(file) = SystemConfKind::find() {
+    if let Some(file) = DaemonConfFile::find() {
         for (_, url) in file.read().caches() {
             nodes.push(node_url(&url).to_owned());
         }

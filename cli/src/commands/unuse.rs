@@ -10,7 +10,7 @@ use crate::context::{Context, user_nix_conf};
 use crate::exit::{CliError, Result};
 use crate::machine::apply::DaemonRestart;
 use crate::machine::changes::ChangeReporter;
-use crate::machine::conf::{ConfScope, DaemonConfFile, SystemConfKind};
+use crate::machine::conf::{ConfScope, DaemonConfFile};
 use crate::machine::{LockedMachine, service, token};
 use crate::nix::settings::{NixSettings, locations_of};
 use crate::nix_conf::is_same_cache;
@@ -65,7 +65,7 @@ pub(super) async fn run(context: &Context, args: &UnuseArgs) -> Result<()> {
         )));
     };
     let is_still_used = report(ui, cache, path, &urls, was_in_use);
-    if is_still_used && matches!(SystemConfKind::find(), SystemConfKind::Managed) {
+    if is_still_used && DaemonConfFile::find().is_none() {
         let message = "this system's nix.conf is built from a configuration";
         return Err(CliError::Incomplete(message.to_owned()));
     }
@@ -136,16 +136,13 @@ fn report(ui: &Ui, cache: &CacheName, path: &Path, urls: &[String], was_in_use: 
         let listed = file.read().urls(cache);
         listed.iter().any(|listed| is_same_cache(listed, url))
     };
-    ui.hint(match SystemConfKind::find() {
-        SystemConfKind::File(file) if lists_cache(&file) => {
-            ui.command(format_args!("unuse {cache} --system"))
-        }
-        SystemConfKind::Managed => generated_advice(cache),
-        SystemConfKind::File(_) if service::is_from_module() => generated_advice(cache),
-        SystemConfKind::File(_) => {
+    ui.hint(match DaemonConfFile::find() {
+        Some(file) if lists_cache(&file) => ui.command(format_args!("unuse {cache} --system")),
+        Some(_) if !service::is_from_module() => {
             "remove its URL and keys there; restart nix-daemon after a change to the system's file"
                 .to_owned()
         }
+        Some(_) | None => generated_advice(cache),
     });
     true
 }

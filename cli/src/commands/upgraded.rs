@@ -5,13 +5,13 @@ use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::machine::apply::DaemonRestart;
 use crate::machine::changes::ChangeReporter;
-use crate::machine::conf::{ConfScope, SystemConfKind};
+use crate::machine::conf::{ConfScope, DaemonConfFile};
 use crate::machine::setup::ServiceGoal;
 use crate::machine::{LockedMachine, offline};
 
 /// Brings the units and nix.conf lines of `install` up to date, unless nix.conf is generated. Starts no service.
 pub(super) fn run(context: &Context) -> Result<()> {
-    let SystemConfKind::File(file) = SystemConfKind::find() else {
+    let Some(file) = DaemonConfFile::find() else {
         return Ok(());
     };
     let changes = ChangeReporter::as_root(&context.ui, false)?;

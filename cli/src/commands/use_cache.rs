@@ -20,7 +20,7 @@ use crate::exit::{CliError, Result, fail_with};
 use crate::machine::apply::DaemonRestart;
 use crate::machine::caches::{NodeCaches, is_abandoned, substituter};
 use crate::machine::changes::ChangeReporter;
-use crate::machine::conf::{ConfScope, SystemConfKind};
+use crate::machine::conf::{ConfScope, DaemonConfFile};
 use crate::machine::setup::host_of;
 use crate::machine::{LockedMachine, daemon, narinfo_cache, service, token};
 use crate::nix::program::NixRunError;
@@ -114,9 +114,7 @@ pub(super) async fn run(context: &Context, args: &UseArgs) -> Result<()> {
     }
     doctor::print_short_check(ui, &client, |cache| cache.name == args.cache).await;
     let is_unconfirmed = fetches.is_none() && !args.dry_run;
-    if fetches == Some(false)
-        || (is_unconfirmed && matches!(SystemConfKind::find(), SystemConfKind::Managed))
-    {
+    if fetches == Some(false) || (is_unconfirmed && DaemonConfFile::find().is_none()) {
         return Err(CliError::Incomplete(format!(
             "Nix does not substitute from \"{}\"",
             args.cache
@@ -188,19 +186,17 @@ enum NixConfTarget {
 
 impl NixConfTarget {
     fn find(args: &UseArgs, substituter: &Substituter) -> Result<Self> {
-        Ok(match SystemConfKind::find() {
-            SystemConfKind::Managed if is_set_for_all(substituter) => {
+        Ok(match DaemonConfFile::find() {
+            None if is_set_for_all(substituter) => {
                 Self::AlreadyIn(system_conf_dir().join("nix.conf"))
             }
-            SystemConfKind::Managed if args.system => Self::AddTo(ConfScope::Generated),
-            SystemConfKind::File(file) if args.system => Self::AddTo(ConfScope::System(file)),
+            None if args.system => Self::AddTo(ConfScope::Generated),
+            Some(file) if args.system => Self::AddTo(ConfScope::System(file)),
             // `add` changes only a copy in memory, and returns false if the file has the lines already.
-            SystemConfKind::File(file) if !file.read().add(&args.cache, substituter) => {
+            Some(file) if !file.read().add(&args.cache, substituter) => {
                 Self::AlreadyIn(file.path().to_owned())
             }
-            SystemConfKind::Managed | SystemConfKind::File(_) => {
-                Self::AddTo(ConfScope::User(user_nix_conf()?))
-            }
+            None | Some(_) => Self::AddTo(ConfScope::User(user_nix_conf()?)),
         })
     }
 }

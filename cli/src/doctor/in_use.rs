@@ -12,7 +12,7 @@ use crate::client::Client;
 use crate::context::user_nix_conf;
 use crate::doctor::overrides;
 use crate::exit::Result;
-use crate::machine::conf::{ConfScope, SystemConfKind, restart_command, sudo_user};
+use crate::machine::conf::{ConfScope, DaemonConfFile, restart_command, sudo_user};
 use crate::machine::{daemon, service};
 use crate::nix::settings::{NixSettings, SubstituterStatus, substituter_status};
 use crate::nix_conf::{Substituter, is_same_cache};
@@ -140,11 +140,11 @@ fn system_wide_hint(ui: &Ui, cache: &CacheName) -> String {
     if ui.shell().location == NodeLocation::Service && service::is_from_module() {
         return service::missing_include().unwrap_or_else(|| service::follow_advice(cache, true));
     }
-    match SystemConfKind::find() {
-        SystemConfKind::Managed => format!(
+    match DaemonConfFile::find() {
+        None => format!(
             "`attic-node use {cache} --nixos` prints a module for the configuration of this machine"
         ),
-        SystemConfKind::File(_) => system_use_command(ui, cache),
+        Some(_) => system_use_command(ui, cache),
     }
 }
 

@@ -8,7 +8,7 @@ use attic_node_core::sys::service_manager::is_launchd;
 
 use crate::client::Endpoint;
 use crate::format::bytes;
-use crate::machine::conf::SystemConfKind;
+use crate::machine::conf::DaemonConfFile;
 use crate::machine::data::dirs_of_other_nodes;
 use crate::machine::unit::push_filter;
 use crate::machine::{daemon, proxy, service};
@@ -34,7 +34,7 @@ pub(super) fn check_proxy(endpoint: &Endpoint) -> Option<Problem> {
         .split([',', ' '])
         .any(|exempt| [host, "*", "127.0.0.0/8"].contains(&exempt));
     let hint = match of_daemon {
-        Some(_) if matches!(SystemConfKind::find(), SystemConfKind::Managed) => {
+        Some(_) if DaemonConfFile::find().is_none() => {
             let option = if is_launchd() {
                 "nix.envVars.no_proxy"
             } else {

@@ -12,7 +12,7 @@ use attic_node_core::api::inspect::{Problem, ProblemKind};
 use attic_node_core::config::nix_conf::{assignments, system_conf_dir};
 
 use crate::doctor::overrides;
-use crate::machine::conf::SystemConfKind;
+use crate::machine::conf::DaemonConfFile;
 use crate::machine::{build_hook, daemon, hook, service};
 use crate::nix::program::{NixRunError, nix_command, output_within, version_text};
 use crate::nix::settings::{NixSettings, SubstituterStatus, substituter_status};
@@ -85,9 +85,7 @@ pub(super) fn missing_hooks(settings: &NixSettings) -> Vec<Problem> {
 
 /// Where to change the setting at `location`. On NixOS and nix-darwin, the system's nix.conf cannot be edited.
 fn place_to_edit(location: &str) -> &str {
-    if Path::new(location).starts_with(system_conf_dir())
-        && matches!(SystemConfKind::find(), SystemConfKind::Managed)
-    {
+    if Path::new(location).starts_with(system_conf_dir()) && DaemonConfFile::find().is_none() {
         return "the system's configuration (`nix.settings`)";
     }
     location
@@ -141,7 +139,7 @@ fn check_cache(
     // `Overridden` means that Nix's settings lack the URL or a key. Untrusted keys are left out, so it means the URL.
     let mut trusted = substituter.clone();
     trusted.public_keys.retain(|key| settings.has_key(key));
-    let is_stale = || matches!(SystemConfKind::find(), SystemConfKind::File(file) if daemon::predates(file.path()));
+    let is_stale = || DaemonConfFile::find().is_some_and(|file| daemon::predates(file.path()));
     let error = |title: &str| Some(Error.of(title, "", setup_hint(cache)));
     let warning = |title: &str| Some(Warning.of(title, "", setup_hint(cache)));
     Ok(match substituter_status(settings, &trusted)? {
@@ -253,18 +251,18 @@ fn setup_hint(cache: &CacheView) -> String {
     if let Some(command) = service::missing_include() {
         return format!("Have Nix read the lines of the module: {command}");
     }
-    match SystemConfKind::find() {
+    match DaemonConfFile::find() {
         _ if service::is_from_module() => {
             let advice = service::follow_advice(name, cache.public);
             format!("In the system's configuration, {advice}.")
         }
-        SystemConfKind::Managed => format!(
+        None => format!(
             "Add the module that `attic-node use {name} --nixos` prints to the system's configuration."
         ),
-        SystemConfKind::File(_) if daemon::is_there() => {
+        Some(_) if daemon::is_there() => {
             format!("Run `attic-node use {name} --system`.")
         }
-        SystemConfKind::File(_) => format!("Run `attic-node use {name}`."),
+        Some(_) => format!("Run `attic-node use {name}`."),
     }
 }
 

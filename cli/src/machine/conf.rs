@@ -27,10 +27,7 @@ pub(crate) enum ConfScope {
 
 impl ConfScope {
     pub(crate) fn of_system() -> Self {
-        match SystemConfKind::find() {
-            SystemConfKind::Managed => Self::Generated,
-            SystemConfKind::File(file) => Self::System(file),
-        }
+        DaemonConfFile::find().map_or(Self::Generated, Self::System)
     }
 
     pub(crate) fn conf_file(&self) -> Option<&Path> {
@@ -47,23 +44,17 @@ impl ConfScope {
     }
 }
 
-/// Location of the system-wide settings.
-pub(crate) enum SystemConfKind {
-    /// Generated from a system configuration, as on NixOS.
-    Managed,
-    File(DaemonConfFile),
-}
-
 /// A file of settings that the daemon reads when it starts.
 #[derive(Clone, Debug)]
 pub(crate) struct DaemonConfFile(pub(super) PathBuf);
 
-impl SystemConfKind {
-    pub(crate) fn find() -> Self {
+impl DaemonConfFile {
+    /// The file for system-wide settings. `None` if they are generated from a system configuration, as on NixOS.
+    pub(crate) fn find() -> Option<Self> {
         let dir = system_conf_dir();
         let mut file = dir.join("nix.conf");
         if is_generated(&file) || Path::new("/etc/NIXOS").exists() {
-            return Self::Managed;
+            return None;
         }
         // Some installers overwrite `nix.conf`, and have it include a file for the operator's settings.
         let text = fs::read(&file).unwrap_or_default();
@@ -72,15 +63,9 @@ impl SystemConfKind {
         if lines(&text).any(includes_custom) {
             file = dir.join(CUSTOM_FILE);
         }
-        if is_generated(&file) {
-            Self::Managed
-        } else {
-            Self::File(DaemonConfFile(file))
-        }
+        (!is_generated(&file)).then_some(Self(file))
     }
-}
 
-impl DaemonConfFile {
     pub(crate) fn path(&self) -> &Path {
         &self.0
     }

@@ -1,7 +1,5 @@
 //! Computes the ordered steps that take a machine from one [`MachineSetup`] to another. Does no I/O.
 
-use std::path::Path;
-
 use self::nix_conf::HookChange;
 use self::services::RELOAD;
 use crate::machine::conf::ConfScope;
@@ -106,20 +104,12 @@ fn plan_hook_variable(
     let ConfScope::System(conf) = &observed.scope else {
         return Vec::new();
     };
-    let file = Path::new(build_hook::DROP_IN);
-    let had_variable = current.build_hook.has_variable;
-    match (had_variable, desired.build_hook.has_variable) {
-        (false, true) => {
-            let text = build_hook::drop_in(&build_hook::KIND.script_path(conf.path()));
-            vec![SetupStep::write(file, text, 0o644), SetupStep::run(RELOAD)]
-        }
-        (true, false) => vec![
-            SetupStep::Remove(file.to_owned()),
-            SetupStep::RemoveIfEmpty(file.with_file_name("")),
-            SetupStep::run(RELOAD),
-        ],
-        (false, false) | (true, true) => Vec::new(),
+    let has_variable = desired.build_hook.has_variable;
+    if has_variable == current.build_hook.has_variable {
+        return Vec::new();
     }
+    let text = build_hook::drop_in(&build_hook::KIND.script_path(conf.path()));
+    services::set_drop_in(build_hook::DROP_IN, has_variable.then_some(text))
 }
 
 /// Saves whether Nix may use the cluster's future caches, and which caches have been seen.

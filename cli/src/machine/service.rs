@@ -17,7 +17,7 @@ use rustix::process::geteuid;
 
 use crate::exit::{CliError, Result};
 use crate::machine::changes::output_of;
-use crate::machine::conf::{ConfScope, SystemConfKind, is_generated};
+use crate::machine::conf::{ConfScope, DaemonConfFile, is_generated};
 use crate::machine::config_text;
 use crate::nix::roots::QUEUE_ROOTS;
 
@@ -37,8 +37,7 @@ pub(crate) fn is_installed() -> bool {
 /// Whether the module for NixOS or nix-darwin has set the service up, so that `install` cannot.
 /// With `nix.enable = false`, the module generates its own configuration but not Nix's.
 pub(crate) fn is_from_module() -> bool {
-    is_generated(CONFIG.as_ref())
-        || (exists(CONFIG) && matches!(SystemConfKind::find(), SystemConfKind::Managed))
+    is_generated(CONFIG.as_ref()) || (exists(CONFIG) && DaemonConfFile::find().is_none())
 }
 
 /// The settings for commands that set the service or its hooks up. These are the module's, if there
@@ -67,9 +66,7 @@ pub(crate) fn follow_advice(cache: &CacheName, is_public: bool) -> String {
 
 /// The command that adds an `!include` of [`MODULE_LINES`] to nix.conf, if the module needs one and it is missing.
 pub(crate) fn missing_include() -> Option<String> {
-    let SystemConfKind::File(conf) = SystemConfKind::find() else {
-        return None;
-    };
+    let conf = DaemonConfFile::find()?;
     let includes = |file: &Path| {
         let text = fs::read(file).unwrap_or_default();
         let is_of_module = |file: &str| Path::new(file) == Path::new(MODULE_LINES);

@@ -2,7 +2,7 @@
 //! them without I/O, and `apply` executes it, or only prints it in a dry run.
 
 use std::fmt::{self, Display, Formatter};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use attic_node_core::config::nix_conf::syntax::lines;
 
@@ -81,6 +81,12 @@ impl SetupStep {
             text: text.into(),
             mode,
         }
+    }
+
+    /// Removes a file, and its directory if that is empty then.
+    pub(super) fn remove_with_dir(file: &str) -> Vec<Self> {
+        let dir = Path::new(file).with_file_name("");
+        vec![Self::Remove(file.into()), Self::RemoveIfEmpty(dir)]
     }
 
     pub(super) fn run(line: impl Into<String>) -> Self {

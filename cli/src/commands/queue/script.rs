@@ -10,7 +10,7 @@ use crate::args::unattended::WriteHookScriptArgs;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::files::create_private_dir;
-use crate::machine::conf::{SystemConfKind, sudo_user};
+use crate::machine::conf::{DaemonConfFile, sudo_user};
 use crate::machine::hook::{self, script};
 use crate::nix::settings::NixSettings;
 use crate::queue::PushQueue;
@@ -62,13 +62,13 @@ pub(super) fn write(context: &Context, args: &WriteHookScriptArgs) -> Result<()>
     ));
     let settings = NixSettings::of_user().unwrap_or_default();
     if settings.get(hook::SETTING) != Some(hook_path) {
-        let hint = match SystemConfKind::find() {
-            SystemConfKind::Managed => {
+        let hint = match DaemonConfFile::find() {
+            None => {
                 format!(
                     "set nix.settings.post-build-hook = \"{hook_path}\" in the configuration of this machine"
                 )
             }
-            SystemConfKind::File(conf) => conf.command(&format!("post-build-hook = {hook_path}")),
+            Some(conf) => conf.command(&format!("post-build-hook = {hook_path}")),
         };
         ui.hint(format_args!("Nix does not call it yet: {hint}"));
     }

@@ -12,7 +12,7 @@ use crate::machine::observe::MachineSnapshot;
 use crate::machine::setup::MachineSetup;
 use crate::machine::step::{ConfEdit, SetupStep};
 use crate::machine::unit::NODE;
-use crate::machine::{allowed_users, blocks, new_caches};
+use crate::machine::{allowed_users, blocks};
 use crate::nix_conf::{NixConf, node_url};
 
 pub(super) struct HookChange<'a> {
@@ -117,10 +117,7 @@ fn write_record(observed: &MachineSnapshot, text: Option<Vec<u8>>) -> Vec<SetupS
             let text = String::from_utf8_lossy(&text);
             vec![SetupStep::write(RECORD, text, 0o644)]
         }
-        None => vec![
-            SetupStep::Remove(RECORD.into()),
-            SetupStep::RemoveIfEmpty(new_caches::DIR.into()),
-        ],
+        None => SetupStep::remove_with_dir(RECORD),
     }
 }
 

@@ -127,10 +127,7 @@ pub(super) fn take_down(
     }
     // The choice to share builds is part of the node's data, so its limit stays for as long as that does.
     if desired.service == Some(ServiceGoal::Purged) && current.packages_only.is_some() {
-        steps.push(SetupStep::Remove(packages_only::FILE.into()));
-        steps.push(SetupStep::RemoveIfEmpty(
-            Path::new(CONFIG).with_file_name(""),
-        ));
+        steps.extend(SetupStep::remove_with_dir(packages_only::FILE));
     }
     if matches!(
         desired.service,
@@ -224,16 +221,7 @@ impl UnitPlanner<'_> {
         if self.manager == Launchd || text == self.observed.text(DATA_DROP_IN) {
             return Vec::new();
         }
-        let file = Path::new(DATA_DROP_IN);
-        let mut steps = match text {
-            Some(text) => vec![SetupStep::write(file, text, 0o644)],
-            None => vec![
-                SetupStep::Remove(file.into()),
-                SetupStep::RemoveIfEmpty(file.with_file_name("")),
-            ],
-        };
-        steps.push(SetupStep::run(RELOAD));
-        steps
+        set_drop_in(DATA_DROP_IN, text)
     }
 
     /// Writes the units of the node and the follower. With `start`, also starts them, or restarts them after a change.
@@ -385,6 +373,16 @@ impl UnitPlanner<'_> {
     }
 }
 
+/// Writes a drop-in of systemd, or removes it if there is no `text`.
+pub(super) fn set_drop_in(file: &str, text: Option<String>) -> Vec<SetupStep> {
+    let mut steps = match text {
+        Some(text) => vec![SetupStep::write(file, text, 0o644)],
+        None => SetupStep::remove_with_dir(file),
+    };
+    steps.push(SetupStep::run(RELOAD));
+    steps
+}
+
 fn program(services: &ServicesState) -> &'static str {
     if services.is_packaged {
         PACKAGED_PROGRAM
@@ -455,9 +453,7 @@ fn remove_config(observed: &MachineSnapshot, is_purge: bool) -> Vec<SetupStep> {
         CONFIG_TEXT.clone_into(&mut text);
     }
     if text == CONFIG_TEXT && !observed.system.services.is_packaged {
-        let dir = Path::new(CONFIG).with_file_name("");
-        let remove_file = SetupStep::Remove(CONFIG.into());
-        vec![remove_file, SetupStep::RemoveIfEmpty(dir)]
+        SetupStep::remove_with_dir(CONFIG)
     } else if text != old {
         vec![SetupStep::write(CONFIG, text, 0o644)]
     } else {
