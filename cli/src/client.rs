@@ -10,9 +10,12 @@ use std::time::Duration;
 
 use attic_node_core::api::PREFIX;
 use attic_node_core::api::caveats::{Caveat, WithCaveats};
+use attic_node_core::sys::tls::client_config;
+use attic_store::CacheName;
 use bytes::{Bytes, BytesMut};
 use reqwest::header::{AUTHORIZATION, CONTENT_ENCODING, CONTENT_TYPE, HeaderValue, RETRY_AFTER};
-use reqwest::{ClientBuilder, Method, Response};
+use reqwest::{Method, Response};
+use rustls::pki_types::CertificateDer;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::sleep;
@@ -26,7 +29,6 @@ use self::error::{PLAIN_TEXT_ERROR, Result, error_body, is_web_page, root_cause}
 pub(crate) use self::local_node::{LocalNodeCheck, connectable_address, serving_address};
 pub(crate) use self::retry::RetryPolicy;
 pub(crate) use self::service_port::PortOwnerCheck;
-use self::tls::ExtraCertificates;
 
 mod activity;
 mod address;
@@ -37,7 +39,6 @@ mod retry;
 mod routes;
 pub(crate) mod send_queue;
 mod service_port;
-pub(crate) mod tls;
 
 /// A handle on one node; clones share its connections.
 #[derive(Clone, Debug)]
@@ -59,48 +60,29 @@ pub struct Client {
 impl Client {
     /// A client of the node at `endpoint`. Does not connect yet.
     pub fn new(endpoint: Endpoint, token: Option<BearerToken>) -> Result<Self> {
-        Self::with_authorities(ExtraCertificates::default(), endpoint, token)
+        Self::build(endpoint, token, Vec::new(), None)
     }
 
-    /// Like [`Client::new`], but also trusts `certificates`.
-    pub(crate) fn with_authorities(
-        certificates: ExtraCertificates,
+    /// Like [`Client::new`], but also trusts `certificates`. With a `local_node`, it checks before each request that
+    /// this node is running, and sends nothing otherwise.
+    pub(crate) fn build(
         endpoint: Endpoint,
         token: Option<BearerToken>,
+        certificates: Vec<CertificateDer<'static>>,
+        local_node: Option<LocalNodeCheck>,
     ) -> Result<Self> {
-        let builder = reqwest::Client::builder();
-        Self::build(builder, certificates, endpoint, token)
-    }
-
-    /// A client that checks before each request that `local_node` is running, and sends nothing otherwise.
-    pub(crate) fn for_local_node(
-        local_node: LocalNodeCheck,
-        certificates: ExtraCertificates,
-        endpoint: Endpoint,
-        token: Option<BearerToken>,
-    ) -> Result<Self> {
-        let mut builder = reqwest::Client::builder().no_proxy();
-        if !endpoint.is_https() {
-            // The name has two addresses, and another program may listen on the one that the node does not use.
-            builder = builder.resolve("localhost", local_node.address());
-        }
-        let mut client = Self::build(builder, certificates, endpoint, token)?;
-        client.local_node = Some(local_node);
-        Ok(client)
-    }
-
-    fn build(
-        builder: ClientBuilder,
-        certificates: ExtraCertificates,
-        endpoint: Endpoint,
-        token: Option<BearerToken>,
-    ) -> Result<Self> {
-        let mut builder = builder
-            .tls_backend_preconfigured(certificates.client_config())
+        let mut builder = reqwest::Client::builder()
+            .tls_backend_preconfigured(client_config(certificates))
             .redirect(redirect::within_origin())
             .connect_timeout(CONNECT_TIMEOUT);
-        if endpoint.is_loopback() {
+        if endpoint.is_loopback() || local_node.is_some() {
             builder = builder.no_proxy();
+        }
+        if let Some(node) = &local_node
+            && !endpoint.is_https()
+        {
+            // The name has two addresses, and another program may listen on the one that the node does not use.
+            builder = builder.resolve("localhost", node.address());
         }
         if let Some(socket) = endpoint.unix_socket() {
             builder = builder.unix_socket(socket);
@@ -110,7 +92,7 @@ impl Client {
             http,
             endpoint,
             token,
-            local_node: None,
+            local_node,
             service_port: None,
             guest: None,
             is_from_login: false,
@@ -415,6 +397,14 @@ impl ApiRequest {
             idle_timeout: Some(IDLE_TIMEOUT),
             read_limit: None,
             probe: None,
+        }
+    }
+
+    /// A request for a file of a cache, as Nix makes it.
+    fn file(method: Method, cache: &CacheName, name: &str) -> Self {
+        Self {
+            prefix: "/",
+            ..Self::new(method, &format!("{cache}/{name}"))
         }
     }
 

@@ -2,6 +2,8 @@
 //!
 //! An endpoint or a token is *named* if an option, a variable or a login gives it.
 
+use std::fs::File;
+use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
@@ -10,10 +12,11 @@ use attic_node_core::config::pasted_secrets;
 use attic_node_core::config::{Config, ConfigLayers, ConfigSources};
 use attic_node_core::sys::file::read_secret;
 use attic_node_core::sys::redact::redact_url;
+use attic_node_core::sys::tls::read_certificates;
+use rustls::pki_types::CertificateDer;
 
 use crate::args::GlobalArgs;
 use crate::args::unattended::QueueDirArgs;
-use crate::client::tls::ExtraCertificates;
 use crate::client::{
     BearerToken, Client, Endpoint, LocalNodeCheck, PortOwnerCheck, RetryPolicy, connectable_address,
 };
@@ -214,7 +217,7 @@ impl Context {
         };
         let certificates = self.extra_certificates()?;
         let token = read_token(&file)?;
-        Ok(Client::for_local_node(node, certificates, endpoint, token)?)
+        Ok(Client::build(endpoint, token, certificates, Some(node))?)
     }
 
     /// Any local user can listen on a free port, so the client sends its token only after checking that the service or
@@ -225,11 +228,7 @@ impl Context {
             && !self.layers()?.has_data_dir()
         {
             let certificates = self.extra_certificates()?;
-            return Ok(Client::with_authorities(
-                certificates,
-                endpoint.clone(),
-                token,
-            )?);
+            return Ok(Client::build(endpoint.clone(), token, certificates, None)?);
         }
         let config = self.config()?;
         let data = DataDir::new(&config.data_dir);
@@ -242,7 +241,7 @@ impl Context {
             // An unnamed endpoint here is a guest's, and so the service's. A named one may be the service's port too.
             let targets_service = !self.has_named_endpoint()
                 || (endpoint.local_port() == Some(port) && self.reads_service_config()?);
-            let client = Client::with_authorities(self.extra_certificates()?, endpoint, token)?;
+            let client = Client::build(endpoint, token, self.extra_certificates()?, None)?;
             if !targets_service {
                 return Ok(client);
             }
@@ -252,18 +251,12 @@ impl Context {
                 guest_socket: service::guest_socket(),
             }));
         }
-        let local_node = LocalNodeCheck::from_config(&config);
-        let endpoint = match local_node.socket() {
+        let node = LocalNodeCheck::from_config(&config);
+        let endpoint = match node.socket() {
             Some(socket) => endpoint_of_socket(socket)?,
-            None => endpoint_at(local_node.address())?,
+            None => endpoint_at(node.address())?,
         };
-        let certificates = ExtraCertificates::default();
-        Ok(Client::for_local_node(
-            local_node,
-            certificates,
-            endpoint,
-            token,
-        )?)
+        Ok(Client::build(endpoint, token, Vec::new(), Some(node))?)
     }
 
     /// A client for read-only requests. An ordinary user without a token gets the service's socket for guests.
@@ -319,11 +312,16 @@ impl Context {
         Ok(layers.file().is_some_and(service::is_config))
     }
 
-    pub(crate) fn extra_certificates(&self) -> Result<ExtraCertificates> {
-        match &self.args.ca_file {
-            Some(file) => ExtraCertificates::read(file).map_err(CliError::file("read", file)),
-            None => Ok(ExtraCertificates::default()),
-        }
+    /// The certificates of `--ca-file`, which are trusted beside those of the system.
+    pub(crate) fn extra_certificates(&self) -> Result<Vec<CertificateDer<'static>>> {
+        let Some(file) = &self.args.ca_file else {
+            return Ok(Vec::new());
+        };
+        let certificates = match file.to_str() {
+            Some("-") => read_certificates(io::stdin()),
+            _ => File::open(file).and_then(read_certificates),
+        };
+        certificates.map_err(CliError::file("read", file))
     }
 
     /// The token from `--token-file`, or else from the login or the environment.

@@ -3,8 +3,8 @@
 use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
@@ -14,40 +14,28 @@ use tokio::time::sleep;
 
 /// Time of the last activity, shared between clones.
 #[derive(Clone, Debug)]
-pub(super) struct ActivityClock {
-    start: Instant,
-    /// Milliseconds after `start`.
-    last: Arc<AtomicU64>,
-}
+pub(super) struct ActivityClock(Arc<Mutex<Instant>>);
 
 impl ActivityClock {
     /// Starts a clock whose last activity is now.
     pub(super) fn new() -> Self {
-        Self {
-            start: Instant::now(),
-            last: Arc::default(),
-        }
+        Self(Arc::new(Mutex::new(Instant::now())))
     }
 
     pub(super) fn record(&self) {
-        self.last.store(self.elapsed_ms(), Ordering::Relaxed);
+        *self.last() = Instant::now();
     }
 
     /// Returns after `limit` without activity. Cancel safe.
     pub(super) async fn wait_until_idle(&self, limit: Duration) {
-        loop {
-            let last = self.last.load(Ordering::Relaxed);
-            let idle = self.elapsed_ms().saturating_sub(last);
-            let left = limit.saturating_sub(Duration::from_millis(idle));
-            if left.is_zero() {
-                return;
-            }
-            sleep(left).await;
+        let left = || limit.saturating_sub(self.last().elapsed());
+        while !left().is_zero() {
+            sleep(left()).await;
         }
     }
 
-    fn elapsed_ms(&self) -> u64 {
-        u64::try_from(self.start.elapsed().as_millis()).unwrap_or(u64::MAX)
+    fn last(&self) -> MutexGuard<'_, Instant> {
+        self.0.lock().expect("no panic under this lock")
     }
 }
 

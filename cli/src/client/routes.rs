@@ -250,21 +250,15 @@ impl Client {
 
     /// The narinfo as Nix gets it, but without waiting for an outage to end.
     pub(crate) async fn narinfo(&self, name: &CacheName, hash: &StorePathHash) -> Result<String> {
-        let call = ApiRequest {
-            prefix: "/",
-            may_be_held: false,
-            ..ApiRequest::new(Method::GET, &format!("{name}/{hash}.narinfo"))
-        };
+        let mut call = ApiRequest::file(Method::GET, name, &format!("{hash}.narinfo"));
+        call.may_be_held = false;
         let body = self.call(call).await?.body;
         Ok(String::from_utf8_lossy(&body).into_owned())
     }
 
     /// Downloads the file at `url`, which is relative to the cache.
     pub(crate) async fn object(&self, name: &CacheName, url: &str) -> Result<Bytes> {
-        let call = ApiRequest {
-            prefix: "/",
-            ..ApiRequest::new(Method::GET, &format!("{name}/{url}"))
-        };
+        let call = ApiRequest::file(Method::GET, name, url);
         Ok(self.call(call).await?.body)
     }
 
@@ -280,12 +274,9 @@ impl Client {
 
     /// Reads the start of the file at `url`, which is relative to the cache.
     pub(crate) async fn probe_object(&self, name: &CacheName, url: &str) -> Result<()> {
-        let call = ApiRequest {
-            prefix: "/",
-            may_be_held: false,
-            read_limit: Some(4096),
-            ..ApiRequest::new(Method::GET, &format!("{name}/{url}"))
-        };
+        let mut call = ApiRequest::file(Method::GET, name, url);
+        call.may_be_held = false;
+        call.read_limit = Some(4096);
         self.attempt(&call).await.map(drop)
     }
 
@@ -705,10 +696,7 @@ impl Client {
 /// Builds the request that uploads a file to a cache, in the same way as Nix does.
 fn put_object(cache: &CacheName, name: &str) -> ApiRequest {
     let name = name.split('/').map(segment).collect::<Vec<_>>().join("/");
-    ApiRequest {
-        prefix: "/",
-        ..ApiRequest::new(Method::PUT, &format!("{cache}/{name}"))
-    }
+    ApiRequest::file(Method::PUT, cache, &name)
 }
 
 /// Builds the query for missing chunks. With a `hint`, the node also looks for them in that path of its own Nix store.

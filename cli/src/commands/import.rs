@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use attic_node_core::sys::tls::client_config;
 use attic_node_core::sys::web::WebClient;
 use attic_store::cache_name::CacheName;
 use attic_store::signature::TrustedKeys;
@@ -43,7 +44,7 @@ pub(super) async fn run(context: &Context, subcommand: ImportCommand) -> Result<
 
 async fn import_nix_cache(context: &Context, args: ImportNixCacheArgs) -> Result<()> {
     let mut import = ImportRun::new(context, args.options)?;
-    let tls = context.extra_certificates()?.client_config();
+    let tls = client_config(context.extra_certificates()?);
     let web = WebClient::new(tls, context.config()?.proxies());
     let source = StaticCache::open(&args.from, web).await?;
     let roots: Vec<StorePathHash> = match (args.paths.is_empty(), source.is_listable()) {

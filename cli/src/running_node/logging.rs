@@ -4,6 +4,7 @@ use std::fmt;
 
 use attic_node_core::config::Config;
 use attic_node_core::sys::log::REQUEST_SPAN_TARGET;
+use attic_node_core::sys::tls::crypto_provider;
 use opentelemetry::trace::TracerProvider;
 use opentelemetry_otlp::{
     OTEL_EXPORTER_OTLP_TIMEOUT_DEFAULT, Protocol, SpanExporter, WithExportConfig, WithHttpConfig,
@@ -20,7 +21,6 @@ use tracing_subscriber::util::SubscriberInitExt;
 
 use crate::client::ClientError;
 use crate::client::redirect;
-use crate::client::tls::install_crypto_provider;
 use crate::exit::{CliError, Result};
 use crate::ui::{Ui, inline};
 
@@ -76,7 +76,8 @@ impl<'writer> FormatFields<'writer> for EscapedFields {
 
 /// Sends spans to a collector at this URL, from a thread of its own.
 fn span_exporter(endpoint: &str) -> Result<SdkTracerProvider> {
-    install_crypto_provider();
+    // This must precede any client of reqwest without TLS settings of its own, even one for plain HTTP.
+    let _ = crypto_provider().install_default();
     // A blocking client cannot be built on a thread of the runtime.
     let client = block_in_place(|| {
         Client::builder()
