@@ -30,13 +30,7 @@ mod relay;
 mod running;
 mod slots;
 
-/// Whether the first argument is `build-hook`. Only the wrapper script uses this subcommand, so it has no help.
-pub(crate) fn is_invoked() -> bool {
-    env::args_os()
-        .nth(1)
-        .is_some_and(|subcommand| subcommand == "build-hook")
-}
-
+/// Only the wrapper script uses this subcommand, so it has no help.
 pub(crate) fn main() -> ExitCode {
     let args: Vec<_> = env::args_os().skip(2).collect();
     let id = args.first().and_then(|id| id.to_str()?.parse().ok());

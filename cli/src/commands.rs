@@ -56,12 +56,20 @@ pub(crate) async fn run(context: Context, subcommand: CliCommand) -> Result<()> 
     for pattern in filter.iter().flat_map(|filter| filter.regex_like()) {
         context.ui.warn(format_args!("--exclude {pattern}"));
     }
+    let context = match &subcommand {
+        CliCommand::Doctor(_) => for_ci_job(context, RequiredAccess::Caches).await,
+        CliCommand::Push(_) | CliCommand::Pin(_) => {
+            for_ci_job(context, RequiredAccess::Changes).await
+        }
+        CliCommand::Status(_) | CliCommand::Peers(_) => {
+            for_ci_job(context, RequiredAccess::Status).await
+        }
+        _ => context,
+    };
     match subcommand {
         CliCommand::Install(args) => install::run(&context, &args).await,
         CliCommand::Uninstall(args) => uninstall::run(&context, &args).await,
-        CliCommand::Doctor(args) => {
-            doctor::run(&for_ci_job(context, RequiredAccess::Caches).await, &args).await
-        }
+        CliCommand::Doctor(args) => doctor::run(&context, &args).await,
         CliCommand::Man { dir } => completions::write_man_pages(&dir),
         CliCommand::Stopped => {
             stopped::run(&context);
@@ -71,10 +79,7 @@ pub(crate) async fn run(context: Context, subcommand: CliCommand) -> Result<()> 
         CliCommand::Follow(args) => follow::run(&context, &args).await,
         CliCommand::Demo(args) => demo::run(&context.ui, args).await,
         CliCommand::Up(args) => up::run(context, args).await,
-        CliCommand::Push(args) => {
-            let context = for_ci_job(context, RequiredAccess::Changes).await;
-            interruptible(push::run(&context, args)).await
-        }
+        CliCommand::Push(args) => interruptible(push::run(&context, args)).await,
         CliCommand::Exec(args) => exec::run(&context, &args).await,
         CliCommand::Ci(subcommand) => ci::run(&context, subcommand).await,
         CliCommand::WatchStore(args) => watch_store::run(&context, &args).await,
@@ -93,18 +98,10 @@ pub(crate) async fn run(context: Context, subcommand: CliCommand) -> Result<()> 
         CliCommand::Du(args) => du::run(&context, &args).await,
         CliCommand::Rm(args) => rm::run(&context, &args).await,
         CliCommand::Quarantine(args) => rm::quarantine(&context, &args).await,
-        CliCommand::Pin(subcommand) => {
-            pin::run(
-                &for_ci_job(context, RequiredAccess::Changes).await,
-                subcommand,
-            )
-            .await
-        }
+        CliCommand::Pin(subcommand) => pin::run(&context, subcommand).await,
         CliCommand::Gc(args) => gc::run(&context, &args).await,
         CliCommand::Verify(args) => verify::run(&context, &args).await,
-        CliCommand::Status(args) => {
-            status::run(&for_ci_job(context, RequiredAccess::Status).await, args).await
-        }
+        CliCommand::Status(args) => status::run(&context, args).await,
         CliCommand::Cluster(subcommand) => cluster::run(&context, subcommand).await,
         CliCommand::S3(subcommand) => s3::run(&context, subcommand).await,
         CliCommand::Invite(args) => invite::run(&context, args).await,
@@ -112,9 +109,7 @@ pub(crate) async fn run(context: Context, subcommand: CliCommand) -> Result<()> 
         CliCommand::Leave(args) => leave::run(&context, &args).await,
         CliCommand::Share(subcommand) => share::run(&context, subcommand).await,
         CliCommand::BuildOnce(subcommand) => build_once::run(&context, subcommand).await,
-        CliCommand::Peers(args) => {
-            peers::run(&for_ci_job(context, RequiredAccess::Status).await, args).await
-        }
+        CliCommand::Peers(args) => peers::run(&context, args).await,
         CliCommand::Revoke(args) => revoke::run(&context, &args).await,
         CliCommand::Ticket(subcommand) => ticket::run(&context, subcommand).await,
         CliCommand::Member(subcommand) => admin::run_member(&context, subcommand).await,

@@ -96,21 +96,22 @@ pub fn main() -> ExitCode {
     if cfg!(target_feature = "crt-static") {
         name_service::use_built_in();
     }
+    let first_argument = env::args_os().nth(1).unwrap_or_default();
     // Nix waits for its hooks, so they skip the setup of the other commands.
-    if hook::is_invoked() {
+    if first_argument == "hook" {
         hook::main();
         return ExitCode::SUCCESS;
     }
-    if build_hook::is_invoked() {
+    if first_argument == "build-hook" {
         return build_hook::main();
     }
     machine::job_log::start_rotating();
     let mut command = command();
-    if env::args_os().nth(1).is_some_and(|first| first == "demo") {
+    if first_argument == "demo" {
         // The demo ignores the variables, so a malformed one must not stop it.
         command = command.mut_args(|argument| argument.env(None));
     }
-    if env::args_os().nth(1).is_some_and(|first| first == "-h") {
+    if first_argument == "-h" {
         command = args::help::with_short_help(command);
     }
     if !should_wrap_help() {

@@ -110,7 +110,7 @@ impl RunningNode {
                 self.logging.stop().await;
                 Ok(stopped?)
             }
-            () = self.signals.next() => Err(CliError::Interrupted),
+            _ = self.signals.next() => Err(CliError::Interrupted),
         }
     }
 }

@@ -11,7 +11,7 @@ pub(crate) async fn interruptible(work: impl Future<Output = Result<()>>) -> Res
     let mut signals = StopSignals::new();
     tokio::select! {
         ended = work => ended,
-        () = signals.next() => Err(CliError::Interrupted),
+        _ = signals.next() => Err(CliError::Interrupted),
     }
 }
 
@@ -32,16 +32,12 @@ impl StopSignals {
     pub(crate) async fn stop(mut self, work: impl Future<Output = Result<()>>) -> Result<()> {
         tokio::select! {
             failed = work => failed,
-            () = self.next() => Ok(()),
+            _ = self.next() => Ok(()),
         }
     }
 
     /// Waits for the next signal. Cancel safe.
-    pub(crate) async fn next(&mut self) {
-        self.next_kind().await;
-    }
-
-    pub(crate) async fn next_kind(&mut self) -> SignalKind {
+    pub(crate) async fn next(&mut self) -> SignalKind {
         match &mut self.0 {
             Some((interrupt, terminate)) => tokio::select! {
                 _ = interrupt.recv() => SignalKind::interrupt(),

@@ -240,7 +240,7 @@ fn stop_signal() -> impl Future<Output = ()> {
     };
     async move {
         tokio::select! {
-            () = signals.next() => {}
+            _ = signals.next() => {}
             Some(()) = async { hangups.as_mut()?.recv().await } => {}
         }
     }

@@ -34,13 +34,6 @@ use crate::queue::{PushQueue, QueueError, owner};
 use crate::ui::{Ui, unix_now};
 use crate::unattended::run::PerRunQueues;
 
-/// Whether the first argument is `hook`, even if the others are invalid.
-pub(crate) fn is_invoked() -> bool {
-    env::args_os()
-        .nth(1)
-        .is_some_and(|subcommand| subcommand == "hook")
-}
-
 /// Entry point of the hook. A build is waiting, so this skips the setup of other commands and exits
 /// on time even if the disk hangs.
 pub(crate) fn main() {

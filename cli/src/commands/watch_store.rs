@@ -86,13 +86,13 @@ async fn push_until_stopped(
     tokio::select! {
         ended = pushing => return ended,
         never = finder.search_forever(ui) => match never {},
-        () = signals.next() => {}
+        _ = signals.next() => {}
     }
     let searched = finder.queue_new().await;
     ui.note("Stopping when the waiting paths are pushed; another signal stops at once");
     tokio::select! {
         pushed = push_queued(ui, &queue, pusher, FlushRetryPolicy::LAST_ATTEMPT) => pushed.and(searched),
-        () = signals.next() => Err(CliError::Interrupted),
+        _ = signals.next() => Err(CliError::Interrupted),
     }
 }
 

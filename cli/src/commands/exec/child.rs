@@ -23,7 +23,7 @@ pub(super) async fn run(command: &mut Command) -> Result<ExitStatus> {
         let hangup = async { hangups.as_mut()?.recv().await };
         let kind = tokio::select! {
             status = child.wait() => return status.map_err(CliError::file("run", program)),
-            kind = signals.next_kind() => kind,
+            kind = signals.next() => kind,
             Some(()) = hangup => SignalKind::hangup(),
         };
         let mut has_reached_child = false;
