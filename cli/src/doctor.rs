@@ -13,7 +13,7 @@ use attic_node_core::config::nix_conf::system_conf_dir;
 use attic_node_core::sys::service_manager::{restart_command, start_command};
 use attic_store::clock_offset::ClockOffset;
 
-use crate::client::{Client, ClientError};
+use crate::client::{Client, ClientError, ConnectFailure};
 use crate::exit::{CliError, SERVICE_NAME};
 use crate::format::{chain, span};
 use crate::machine::caches::{in_use, store_dir, substituter, url_in_use};
@@ -336,12 +336,11 @@ pub(crate) async fn print_short_check(
 /// Turns a failed request into a problem. A client from `attic-node login` uses a node that somebody else runs.
 pub(crate) fn unreachable(shell: &ShellContext, client: &Client, error: ClientError) -> Problem {
     let detail = chain(&error);
-    let is_down = matches!(
-        error,
-        ClientError::NotRunning(_)
-            | ClientError::Unreachable { .. }
-            | ClientError::PortTaken { .. }
-    ) && !detail.contains("certificate");
+    let is_down = match &error {
+        ClientError::Unreachable(_, failure, _) => *failure != ConnectFailure::Certificate,
+        ClientError::NotRunning(_) | ClientError::PortTaken { .. } => true,
+        _ => false,
+    };
     let hangs = matches!(error, ClientError::IdleTimeout { .. });
     if client.is_from_login() && (is_down || hangs) {
         let hint = "Check your network and proxy, or ask the node's operator whether it runs.";
