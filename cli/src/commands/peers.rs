@@ -123,7 +123,7 @@ fn team_lines(all: &[PeerView]) -> Vec<String> {
     lines.extend(only_there);
     if !silent.is_empty() {
         lines.push(format!(
-            "No verdict, as it is slow, hangs or needs an upgrade: {}",
+            "No verdict, as it is slow or hangs: {}",
             silent.join(", ")
         ));
     }

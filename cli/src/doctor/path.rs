@@ -676,7 +676,7 @@ fn not_served_to_this_client(path: &StorePath) -> Problem {
         path.name()
     );
     let why = "it takes a client that asks for localhost to be its own machine";
-    let hint = "Reach the node by another name or address, as \"Containers and virtual machines\" in docs/guides/store-sharing.md shows. A node of an earlier release needs an upgrade too.";
+    let hint = "Reach the node by another name or address, as \"Containers and virtual machines\" in docs/guides/store-sharing.md shows.";
     Error.of(title, why, hint)
 }
 
@@ -742,7 +742,7 @@ fn causes(what: &str, diagnoses: &[PathDiagnosis]) -> Vec<Problem> {
             found.push(Error.of(
                 format!("The members that have {what} are out of reach"),
                 diagnosis.unreachable_holders.join(", "),
-                "Both ends need a current version, and a member that both reach and that relays. See `attic-node peers`.",
+                "Both ends need a member that they reach and that relays. See `attic-node peers`.",
             ));
         } else if !diagnosis.silent_holders.is_empty() {
             found.push(Error.of(
@@ -762,7 +762,7 @@ fn causes(what: &str, diagnoses: &[PathDiagnosis]) -> Vec<Problem> {
             found.push(Error.of(
                 format!("The bucket has {what}, but no member that can read it is on"),
                 readers.join(", "),
-                "Start a member that has `[s3]` and a current version. If one runs, its `status` says why it cannot. Or give this node `[s3]`.",
+                "Start a member that has `[s3]`. If one runs, its `status` says why it cannot. Or give this node `[s3]`.",
             ));
         }
         found.extend(

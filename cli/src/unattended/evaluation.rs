@@ -359,4 +359,4 @@ const NAMED_PATHS_MAX: usize = 8;
 const STILL_IN_STORE_HINT: &str =
     "is still in this machine's store; delete it there and build it again";
 const PRIVACY_UNKNOWN_HINT: &str = "no member that can tell is on; it waits for an administrator, or for a \
-    member that reads the private caches and runs this version or a later one";
+    member that reads the private caches";

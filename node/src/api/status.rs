@@ -59,11 +59,9 @@ pub struct NodeStatus {
     #[serde(default)]
     pub next_collection_at: u64,
     /// The time by the node's clock.
-    #[serde(default)]
-    pub now: Option<u64>,
-    /// The work that this node has spared its clients lately; `None` from an older node.
-    #[serde(default)]
-    pub savings: Option<health::SubstitutionSavings>,
+    pub now: u64,
+    /// The work that this node has spared its clients lately.
+    pub savings: health::SubstitutionSavings,
     /// The builds that would be lost with this machine; `None` if the node pushes none, or needs no copies.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub own_builds: Option<own_builds::UnreplicatedBuilds>,

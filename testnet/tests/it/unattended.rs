@@ -59,7 +59,7 @@ fn a_fetch_saves_the_time_of_its_build_once() {
     node.run_ok(&["queue", "flush", "main", "--wait"]);
     let untimed = fresh_path(&NixClient::host(), "pushed-by-hand");
     node.push(&[&untimed]).succeeds();
-    let savings = |node: &TestNode| node.status().savings.expect("a current node");
+    let savings = |node: &TestNode| node.status().savings;
 
     node.read_complete(&slow);
     let tail = Request::get(&node.nar_target(&slow))
@@ -98,11 +98,7 @@ fn builds_with_the_same_output_each_count_as_saved() {
     node.push(&checks).succeeds();
     let nix = NixClient::fresh(&node, "main");
     nix.realise(&[&checks[0], &checks[1]]).succeeds();
-    until("both builds", || {
-        node.status()
-            .savings
-            .is_some_and(|savings| savings.builds == 2)
-    });
+    until("both builds", || node.status().savings.builds == 2);
 }
 
 #[test]
@@ -122,7 +118,7 @@ fn a_manual_that_did_not_change_hides_no_build_time() {
         .into_iter()
         .partition(|path| path.ends_with("-man"));
     node.run_ok(&["queue", "flush", "main", "--wait"]);
-    let savings = || node.status().savings.expect("a current node");
+    let savings = || node.status().savings;
 
     let nix = NixClient::fresh(&node, "main");
     for order in [[&manuals[0], &programs[0]], [&programs[1], &manuals[1]]] {

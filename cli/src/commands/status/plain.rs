@@ -12,7 +12,7 @@ use crate::show;
 use crate::show::cluster::count_connected;
 use crate::show::storage::{bucket_line, print_store};
 use crate::steps::sharing;
-use crate::ui::{Ui, certificate_status, unix_now};
+use crate::ui::{Ui, certificate_status};
 
 pub(super) fn print(ui: &Ui, snapshot: &StatusSnapshot) -> Result<()> {
     let status = &snapshot.status;
@@ -28,8 +28,7 @@ pub(super) fn print(ui: &Ui, snapshot: &StatusSnapshot) -> Result<()> {
     sharing::print(ui, &status.nix_store)?;
     show::builds::print(ui, snapshot.builds_once, &status.builds)?;
     ui.field("Next collection", snapshot.collection_line())?;
-    let saved = status.savings.as_ref().map(show::savings::line);
-    ui.extra_lines(saved.map(|saved| format!("Saved: {saved}")))
+    ui.extra_lines([format!("Saved: {}", show::savings::line(&status.savings))])
 }
 
 pub(super) fn print_health(ui: &Ui, problems: &[Problem], in_cluster: Option<bool>) -> Result<()> {
@@ -68,7 +67,7 @@ fn print_node(ui: &Ui, status: &NodeStatus) -> Result<()> {
     let misses = status.narinfo_misses;
     let ratio = 100.0 * hits as f64 / (hits + misses).max(1) as f64;
     let narinfos = format!("{hits} found, {misses} not ({ratio:.1}% hits)");
-    let now = status.now.unwrap_or_else(unix_now);
+    let now = status.now;
     let uptime = elapsed(now.saturating_sub(status.started_at));
     ui.fields(&[
         ("Version", status.version.clone()),

@@ -12,7 +12,6 @@ use crate::doctor;
 use crate::exit::Result;
 use crate::format::{bytes, count, elapsed};
 use crate::machine::build_hook;
-use crate::ui::unix_now;
 
 #[derive(Serialize)]
 pub(super) struct StatusSnapshot {
@@ -40,7 +39,7 @@ impl StatusSnapshot {
         };
         // Add the problems that the node cannot see: a clock that differs from ours, and faults in Nix's settings.
         let problems = &mut status.problems;
-        problems.extend(status.now.and_then(doctor::clock));
+        problems.extend(doctor::clock(status.now));
         problems.extend(doctor::check_trusted_keys(&context.client()?).await);
         if !context.has_named_endpoint() {
             problems.extend(doctor::build_once::check_settings());
@@ -72,7 +71,7 @@ impl StatusSnapshot {
 
     /// When the next collection is due, and what it would do.
     pub(super) fn collection_line(&self) -> String {
-        let now = self.status.now.unwrap_or_else(unix_now);
+        let now = self.status.now;
         let due = elapsed(self.status.next_collection_at.saturating_sub(now));
         match &self.next_collection {
             _ if self.is_guest => format!("in {due}"),

@@ -12,11 +12,11 @@ use crate::show;
 use crate::show::cluster::connected_text;
 use crate::show::storage::{bucket_line, disk_line};
 use crate::steps::sharing;
-use crate::ui::{Ui, certificate_status, unix_now};
+use crate::ui::{Ui, certificate_status};
 
 pub(super) fn summarize<'a>(ui: &Ui, snapshot: &'a StatusSnapshot) -> StatusScreen<'a> {
     let status = &snapshot.status;
-    let now = status.now.unwrap_or_else(unix_now);
+    let now = status.now;
     let mut summary = summarize_health(&status.problems, Some(status.cluster.is_some()));
     let fields = &mut summary.fields;
     if let Some(builds) = &status.own_builds {
@@ -26,9 +26,7 @@ pub(super) fn summarize<'a>(ui: &Ui, snapshot: &'a StatusSnapshot) -> StatusScre
         let line = show::own_builds::stayed_line(status.stayed_builds);
         fields.push(("Stayed here", ui.advice(&line)));
     }
-    if let Some(savings) = &status.savings {
-        fields.push(("Saved", show::savings::line(savings)));
-    }
+    fields.push(("Saved", show::savings::line(&status.savings)));
     if let Some(cluster) = &status.cluster {
         fields.extend(cluster_fields(ui, cluster, now));
     }

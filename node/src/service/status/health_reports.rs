@@ -97,7 +97,7 @@ async fn own_report(services: &Arc<Services>) -> HealthReport {
     problems.truncate(PROBLEMS_MAX);
     HealthReport {
         problems,
-        savings: status.savings.unwrap_or_default(),
+        savings: status.savings,
         own_builds: status.own_builds,
     }
 }

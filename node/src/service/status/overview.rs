@@ -102,9 +102,9 @@ pub(crate) async fn status_with_stalls(
         counted_since: traffic.since,
         nix_store: services.sharing_status(),
         builds: services.builds_status(),
-        savings: Some(services.local.traffic.savings(unix_now())),
+        savings: services.local.traffic.savings(unix_now()),
         next_collection_at: gc.next_at,
-        now: Some(unix_now()),
+        now: unix_now(),
         own_builds,
         dropped_builds: stalls.dropped,
         stayed_builds: services
