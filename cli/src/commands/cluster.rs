@@ -135,16 +135,11 @@ fn print(ui: &Ui, cluster: &ClusterView) -> Result<()> {
         revoked,
         cluster.forked,
     );
-    let is_excluded = revoked.is_some() || cluster.forked;
-    let connected = if is_excluded {
-        cluster.connected
-    } else {
-        count_connected(cluster.connected, cluster.members)
-    };
+    let connected = count_connected(cluster.connected, cluster.members, revoked, cluster.forked);
     let mut members = format!("{} ({connected} connected)", cluster.members);
     // A terminal gets friendlier text. The output for a pipe stays as scripts expect it.
-    if ui.data_screen().is_some() && !is_excluded {
-        members = connected_text(cluster.connected, cluster.members);
+    if ui.data_screen().is_some() && revoked.is_none() && !cluster.forked {
+        members = connected_text(connected, cluster.members);
         if !cluster.lasting && cluster.certificate_expires >= unix_now() {
             certificate.push_str("; renewed automatically");
         }

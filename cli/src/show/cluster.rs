@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use attic_node_core::api::caveats::unheard_until;
 use attic_node_core::api::token::CachePattern;
-use attic_node_core::api::{CacheView, LeaveReply, NodeId};
+use attic_node_core::api::{CacheView, LeaveReply, NodeId, RevocationEvidence};
 
 use crate::client::Client;
 use crate::format::{count, suffix};
@@ -21,7 +22,8 @@ pub(crate) fn show_left(ui: &Ui, name: &str, reply: &LeaveReply) {
         ));
     }
     if reply.unheard {
-        ui.warn("no other member was reached: they count this node as a member until an administrator revokes it");
+        let effect = "they count this node as a member";
+        ui.warn(unheard_until(effect, "an administrator revokes it").text);
     }
     if reply.only_here > 0 {
         ui.warn(format_args!(
@@ -100,14 +102,22 @@ pub(crate) fn name_or_id(ui: &Ui, node: NodeId, name: Option<&str>) -> String {
     }
 }
 
-/// Counts the connected members. That includes this node, as the number of members and the web page do.
-pub(crate) fn count_connected(other_connected: u64, members: u64) -> u64 {
+/// Counts the connected members. That includes this node, as the number of members and the web page do, unless it is
+/// `revoked` or has `forked`.
+pub(crate) fn count_connected(
+    other_connected: u64,
+    members: u64,
+    revoked: Option<&RevocationEvidence>,
+    forked: bool,
+) -> u64 {
+    if revoked.is_some() || forked {
+        return other_connected;
+    }
     (other_connected + 1).min(members)
 }
 
 /// Returns text like `3 of 3 members connected`.
-pub(crate) fn connected_text(other_connected: u64, members: u64) -> String {
-    let connected = count_connected(other_connected, members);
+pub(crate) fn connected_text(connected: u64, members: u64) -> String {
     format!("{connected} of {} connected", count(members, "member"))
 }
 

@@ -144,9 +144,12 @@ impl MemberRightsReply {
 
 /// For a change that no other member has received. `effect` is what happens on them meanwhile.
 pub(crate) fn unheard(effect: &str) -> Caveat {
-    warning(format!(
-        "no other member was reached: {effect} until one of them meets this node"
-    ))
+    unheard_until(effect, "one of them meets this node")
+}
+
+/// Like `unheard`, for an `effect` that something else has to `end`.
+pub fn unheard_until(effect: &str, end: &str) -> Caveat {
+    warning(format!("no other member was reached: {effect} until {end}"))
 }
 
 /// For the patterns of a member's rights that may be misspelt.

@@ -110,15 +110,11 @@ fn print_cluster(ui: &Ui, cluster: &ClusterStatus) -> Result<()> {
     let banned = suffix((cluster.banned > 0).then(|| format!(", {} banned", cluster.banned)));
     let name = &cluster.name;
     let members = cluster.members;
-    let connected = if cluster.revoked.is_some() || cluster.forked {
-        cluster.connected
-    } else {
-        count_connected(cluster.connected, members)
-    };
+    let revoked = cluster.revoked.as_ref();
+    let connected = count_connected(cluster.connected, members, revoked, cluster.forked);
     ui.data(format_args!(
         "Cluster: {name}, {members} members ({connected} connected{banned})"
     ))?;
-    let revoked = cluster.revoked.as_ref();
     let certificate = certificate_status(
         (cluster.certificate_expires, cluster.lasting),
         revoked,

@@ -9,7 +9,7 @@ use super::plain::{backlog_line, copies_line, healthy_line, upstream_line};
 use super::snapshot::StatusSnapshot;
 use crate::format::{count, date, elapsed, suffix};
 use crate::show;
-use crate::show::cluster::connected_text;
+use crate::show::cluster::{connected_text, count_connected};
 use crate::show::storage::{bucket_line, disk_line};
 use crate::steps::sharing;
 use crate::ui::{Ui, certificate_status};
@@ -74,7 +74,8 @@ fn cluster_fields(ui: &Ui, cluster: &ClusterStatus, now: u64) -> Vec<StatusField
             ("Membership", ui.advice(&certificate)),
         ];
     }
-    let members = connected_text(cluster.connected, cluster.members);
+    let connected = count_connected(cluster.connected, cluster.members, revoked, cluster.forked);
+    let members = connected_text(connected, cluster.members);
     let banned = suffix((cluster.banned > 0).then(|| format!(", {} banned", cluster.banned)));
     let mut fields = vec![("Cluster", format!("{name}, {members}{banned}"))];
     // A lasting membership does not end with its certificate.
