@@ -5,7 +5,6 @@
 //! overall timeout; a request fails after being idle for its `idle_timeout`.
 
 use std::pin::Pin;
-use std::sync::Arc;
 use std::time::Duration;
 
 use attic_node_core::api::PREFIX;
@@ -48,12 +47,12 @@ pub struct Client {
     token: Option<BearerToken>,
     /// The only node that may receive the token; `None` allows any listener at the endpoint.
     local_node: Option<LocalNodeCheck>,
-    /// Set if the endpoint is the port of the machine's service.
-    service_port: Option<PortOwnerCheck>,
+    /// Set if the endpoint is the port of the machine's service, which must itself listen there to get the token.
+    pub(crate) service_port: Option<PortOwnerCheck>,
     /// A client without a token, which repeats the GET requests that the token is not allowed to make.
-    guest: Option<Arc<Client>>,
+    pub(crate) guest: Option<Box<Client>>,
     /// Whether the endpoint and token come from a login.
-    is_from_login: bool,
+    pub(crate) is_from_login: bool,
     retries: RetryPolicy,
 }
 
@@ -98,27 +97,6 @@ impl Client {
             is_from_login: false,
             retries: RetryPolicy::INTERACTIVE,
         })
-    }
-
-    /// Makes the client check, before it sends its token, that the service itself listens on `port`.
-    pub(crate) fn only_to_service(mut self, port: PortOwnerCheck) -> Self {
-        self.service_port = Some(port);
-        self
-    }
-
-    /// Makes the client repeat through `guest` any GET request that is forbidden to its token.
-    pub(crate) fn with_guest_fallback(mut self, guest: Self) -> Self {
-        self.guest = Some(Arc::new(guest));
-        self
-    }
-
-    pub(crate) fn for_login(mut self) -> Self {
-        self.is_from_login = true;
-        self
-    }
-
-    pub(crate) fn is_from_login(&self) -> bool {
-        self.is_from_login
     }
 
     /// Whether the node is presumably this machine's own, which is good enough for hints and for `doctor`'s checks.

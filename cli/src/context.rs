@@ -38,10 +38,9 @@ pub(crate) struct Context {
     args: GlobalArgs,
     /// Whether `ATTIC_NODE_TOKEN` counts. It does not for a login, or for the service's context.
     reads_token_variable: bool,
-    /// Whether the endpoint is that of a login, which never gets the admin token.
-    is_login: bool,
     login_token: Option<BearerToken>,
-    /// The login is read again for each client, so that a long-running command picks up a renewed one.
+    /// The login is read again for each client, so that a long-running command picks up a renewed one. Its endpoint
+    /// never gets the admin token.
     stored_login: Option<StoredLoginRef>,
     /// Whether `service()` made this context, which then has the service's settings even before it is installed.
     is_service: bool,
@@ -70,7 +69,6 @@ impl Context {
             logins_dir,
             args: args.clone(),
             reads_token_variable: true,
-            is_login: false,
             login_token: None,
             stored_login: None,
             is_service: false,
@@ -101,7 +99,6 @@ impl Context {
             logins_dir: None,
             args: GlobalArgs::default(),
             reads_token_variable: false,
-            is_login: false,
             login_token: None,
             stored_login: None,
             is_service: true,
@@ -186,9 +183,11 @@ impl Context {
     /// A named token may be for pushing only or for another node, so a read that this machine's node forbids to it is
     /// repeated as a guest, never as the admin. A named endpoint needs no data directory, as when `HOME` is unset.
     pub(crate) fn client(&self) -> Result<Client> {
-        if self.is_login {
+        if self.stored_login.is_some() {
             let current = self.with_current_login();
-            return Ok(current.client_with(current.named_token()?)?.for_login());
+            let mut client = current.client_with(current.named_token()?)?;
+            client.is_from_login = true;
+            return Ok(client);
         }
         if self.has_named_endpoint() && !self.layers()?.has_data_dir() {
             return self.client_with(self.named_token()?);
@@ -198,8 +197,9 @@ impl Context {
         match self.named_token()? {
             Some(token) if self.has_named_endpoint() => self.client_with(Some(token)),
             Some(token) => {
-                let client = self.client_with(Some(token))?;
-                Ok(client.with_guest_fallback(self.guest_client()?))
+                let mut client = self.client_with(Some(token))?;
+                client.guest = Some(Box::new(self.guest_client()?));
+                Ok(client)
             }
             None if self.is_guest(&data)? => self.client_with(None),
             None => self.admin_client(&config),
@@ -241,15 +241,13 @@ impl Context {
             // An unnamed endpoint here is a guest's, and so the service's. A named one may be the service's port too.
             let targets_service = !self.has_named_endpoint()
                 || (endpoint.local_port() == Some(port) && self.reads_service_config()?);
-            let client = Client::build(endpoint, token, self.extra_certificates()?, None)?;
-            if !targets_service {
-                return Ok(client);
-            }
-            return Ok(client.only_to_service(PortOwnerCheck {
+            let mut client = Client::build(endpoint, token, self.extra_certificates()?, None)?;
+            client.service_port = targets_service.then(|| PortOwnerCheck {
                 port,
                 data_dir: data.root().to_owned(),
                 guest_socket: service::guest_socket(),
-            }));
+            });
+            return Ok(client);
         }
         let node = LocalNodeCheck::from_config(&config);
         let endpoint = match node.socket() {

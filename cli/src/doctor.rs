@@ -342,7 +342,7 @@ pub(crate) fn unreachable(shell: &ShellContext, client: &Client, error: ClientEr
         _ => false,
     };
     let hangs = matches!(error, ClientError::IdleTimeout { .. });
-    if client.is_from_login() && (is_down || hangs) {
+    if client.is_from_login && (is_down || hangs) {
         let hint = "Check your network and proxy, or ask the node's operator whether it runs.";
         Error.of("The node cannot be reached", detail, hint)
     } else if hangs {
@@ -350,7 +350,7 @@ pub(crate) fn unreachable(shell: &ShellContext, client: &Client, error: ClientEr
         Error.of(title, detail, restart_advice(shell))
     } else if is_down && client.is_on_this_machine() {
         Error.of("The node is not running", detail, start_advice(shell))
-    } else if client.is_from_login() && matches!(error.status(), Some(401 | 403)) {
+    } else if client.is_from_login && matches!(error.status(), Some(401 | 403)) {
         Error.of("The node refuses the token of this login", detail, "Ask the node's operator for a new one, and run `attic-node login` with it. Then repeat `use`.")
     } else if is_down {
         Error.of("The node cannot be reached", detail, "Check that it runs, its `http.listen`, the firewall, and this machine's proxy variables.")

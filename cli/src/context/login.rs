@@ -99,7 +99,6 @@ impl Context {
         self.args.endpoint = Some(login.endpoint.to_string());
         self.args.ca_file = self.args.ca_file.take().or(login.ca_file.clone());
         self.reads_token_variable = false;
-        self.is_login = true;
         let token = login.token.as_deref().map(str::parse).transpose();
         self.login_token =
             token.map_err(|error| CliError::Usage(format!("the login's token is {error}")))?;

@@ -39,7 +39,7 @@ pub(super) async fn retention_lines(
         };
         // The names of somebody else's machines would mean nothing to a user of a login.
         let holders = &mut details.copies.holders;
-        if viewer.is_from_login() && !holders.is_empty() {
+        if viewer.is_from_login && !holders.is_empty() {
             *holders = vec![count(holders.len() as u64, "other member")];
         }
         let mut locations = holders_text(&details.copies);

@@ -293,7 +293,7 @@ impl<'a> PathDiagnoser<'a> {
             ));
         }
         // After `attic-node login` to a remote node, an empty list may mean that the pushers are hidden, not unknown.
-        if !(self.client.is_from_login() && served.pushers.is_empty()) {
+        if !(self.client.is_from_login && served.pushers.is_empty()) {
             findings.extend(history::push_lines(&served));
         }
         Ok((findings, problems))
