@@ -18,8 +18,8 @@ use tokio::task::JoinError;
 use crate::client::{ClientError, ConnectFailure, TokenError};
 use crate::format::count;
 use crate::import::ImportError;
-use crate::nix::NixError;
 use crate::nix::program::NixRunError;
+use crate::nix::{NixError, PATH_INFO};
 use crate::push::PushError;
 use crate::queue::QueueError;
 use crate::shell::quote;
@@ -238,7 +238,11 @@ impl CliError {
             }
             Self::Nix(NixError::Run(_)) => "install Nix, or put it on PATH",
             Self::Nix(NixError::Invalid(_)) | Self::NotPushed { invalid: true, .. } => BUILD_HINT,
-            Self::Nix(NixError::Failed(message)) if message.contains("is not valid") => BUILD_HINT,
+            Self::Nix(NixError::Command(PATH_INFO, message))
+                if message.contains("is not valid") =>
+            {
+                BUILD_HINT
+            }
             Self::Import(ImportError::Open { has_log: true, .. }) => LOG_HINT,
             Self::Import(ImportError::Database(_)) => SCHEMA_HINT,
             Self::Import(ImportError::File(_, source)) if is_denied(source) => {

@@ -129,8 +129,6 @@ pub enum NixError {
     Invalid(Vec<String>),
     #[error("run nix")]
     Run(#[source] io::Error),
-    #[error("nix path-info: {0}")]
-    Failed(String),
     #[error("{0}: {1}")]
     Command(&'static str, String),
     /// Nix's database cannot be read, for this reason.
@@ -221,8 +219,7 @@ impl LocalStore {
     fn evaluate(&self, installable: &Path) -> Result<Vec<StorePath>, NixError> {
         let mut command = nix("nix-command flakes");
         command.arg("path-info").args(&self.options);
-        let printed = stdout_or_error(command.arg("--").arg(installable), NixError::Failed)?;
-        parse_paths(String::from_utf8_lossy(&printed).lines())
+        parse_paths(run(PATH_INFO, command.arg("--").arg(installable))?.lines())
     }
 
     /// The store path that a file is, is inside, or links to.
@@ -246,7 +243,7 @@ impl LocalStore {
         extent: QueryExtent,
     ) -> Result<Closure, NixError> {
         let refusal = match self.query_valid(paths, extent) {
-            Err(refusal @ (NixError::Invalid(_) | NixError::Failed(_))) => refusal,
+            Err(refusal @ (NixError::Invalid(_) | NixError::Command(..))) => refusal,
             result => return result,
         };
         // Nix's error names at most one invalid path, so find them all, and query the rest again.
@@ -306,17 +303,17 @@ impl LocalStore {
     }
 
     fn path_info(&self, flags: &[&str], paths: &[String]) -> Result<PathInfoOutput, NixError> {
-        let run = |format: &[&str]| {
+        let query = |format: &[&str]| {
             let mut command = nix("nix-command");
             command.args(["path-info", "--json", "--option", "substitute", "false"]);
             command.args(format).args(&self.options).args(flags);
-            let printed = stdout_or_error(command.args(paths), NixError::Failed)?;
-            Ok(path_info::parse(&printed)?)
+            let printed = run(PATH_INFO, command.args(paths))?;
+            Ok(path_info::parse(printed.as_bytes())?)
         };
-        match run(&[]) {
+        match query(&[]) {
             // Nix has announced that `--json-format` will become mandatory.
-            Err(NixError::Failed(message)) if message.contains("json-format") => {
-                run(&["--json-format", "1"])
+            Err(NixError::Command(_, message)) if message.contains("json-format") => {
+                query(&["--json-format", "1"])
             }
             result => result,
         }
@@ -355,18 +352,19 @@ fn base_name(path: &str) -> &str {
     path.rsplit('/').next().unwrap_or(path)
 }
 
-/// Runs `command`, and returns its standard output. `failed` makes the error from Nix's message.
-fn stdout_or_error(
-    command: &mut Command,
-    failed: impl FnOnce(String) -> NixError,
-) -> Result<Vec<u8>, NixError> {
-    let output = command.output().map_err(NixError::Run)?;
-    if output.status.success() {
-        Ok(output.stdout)
-    } else {
-        Err(failed(error_message(&output)))
-    }
+pub(crate) fn is_derivation(path: &StorePath) -> bool {
+    path.name().ends_with(".drv")
 }
 
+/// Runs `command`, and returns its standard output. An error has `name` in front of Nix's message.
+fn run(name: &'static str, command: &mut Command) -> Result<String, NixError> {
+    let output = command.output().map_err(NixError::Run)?;
+    if !output.status.success() {
+        return Err(NixError::Command(name, error_message(&output)));
+    }
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+pub(crate) const PATH_INFO: &str = "nix path-info";
 /// The most paths on one command line, which stays far below Linux's 2 MiB even with the longest names.
 const ARGUMENTS_MAX: usize = 2000;

@@ -36,7 +36,7 @@ use crate::machine::caches::substituter;
 use crate::machine::unit::{push_filter, pusher_cache};
 use crate::nix::program::{nix_command, stdout_of};
 use crate::nix::settings::NixSettings;
-use crate::nix::{LocalPath, LocalStore, QueryExtent};
+use crate::nix::{LocalPath, LocalStore, QueryExtent, is_derivation};
 use crate::path_filter::explain;
 use crate::show::own_builds;
 
@@ -887,10 +887,6 @@ fn withheld(machine: &str, lead: &str, what: &str, offer: &PathOfferStatus) -> O
         _ => format!("{lead}, push it with `attic-node push CACHE PATH`, or {hint}."),
     };
     Some(Error.of(title, why, hint))
-}
-
-fn is_derivation(path: &StorePath) -> bool {
-    path.name().ends_with(".drv")
 }
 
 /// The path if it is a derivation, or else the one that has built it on this machine.

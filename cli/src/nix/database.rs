@@ -8,8 +8,7 @@ use attic_store::{NarHash, StorePath};
 
 use super::program::nix_command;
 use super::{
-    ARGUMENTS_MAX, Closure, LocalPath, LocalStore, NixError, QueryExtent, parse_paths,
-    stdout_or_error,
+    ARGUMENTS_MAX, Closure, LocalPath, LocalStore, NixError, QueryExtent, parse_paths, run,
 };
 
 impl LocalStore {
@@ -47,10 +46,8 @@ impl LocalStore {
             let mut command = nix_command("nix-store");
             command.args(["--query", "--referrers"]);
             command.args(&self.options).args(group);
-            let printed = stdout_or_error(&mut command, |message| {
-                NixError::Command("nix-store --query", message)
-            })?;
-            referrers.extend(parse_paths(String::from_utf8_lossy(&printed).lines())?);
+            let printed = run("nix-store --query", &mut command)?;
+            referrers.extend(parse_paths(printed.lines())?);
         }
         Ok(referrers)
     }

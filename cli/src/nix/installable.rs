@@ -10,7 +10,7 @@ use attic_store::derivation::{inputs, named_outputs};
 use serde_json::Value;
 
 use crate::nix::program::{nix, nix_command};
-use crate::nix::{ARGUMENTS_MAX, LocalStore, NixError, parse_paths, stdout_or_error};
+use crate::nix::{ARGUMENTS_MAX, LocalStore, NixError, PATH_INFO, is_derivation, parse_paths, run};
 
 /// A flake's URL or directory, with an attribute after `#` unless the default package is meant.
 #[derive(Clone, Copy)]
@@ -53,7 +53,7 @@ impl LocalStore {
         if dry_run {
             let not_built = "it is not built yet, so its closure is unknown; a real push builds it";
             return match self.evaluate(output.text.as_ref()) {
-                Err(NixError::Failed(message)) if message.contains("is not valid") => {
+                Err(NixError::Command(_, message)) if message.contains("is not valid") => {
                     Err(NixError::Command("--dry-run", not_built.to_owned()))
                 }
                 result => result,
@@ -95,7 +95,7 @@ impl LocalStore {
         output: FlakeOutput<'_>,
     ) -> Result<Vec<StorePath>, NixError> {
         let mut command = self.flake_command(&["path-info", "--derivation"], output.text);
-        parse_paths(run("nix path-info", &mut command)?.lines())
+        parse_paths(run(PATH_INFO, &mut command)?.lines())
     }
 
     /// The derivations that `nix build` or `nix develop` would realise, each with the names of the requested outputs.
@@ -299,15 +299,6 @@ fn input_paths(flake: &Value) -> Option<Vec<&str>> {
 fn unknown_shape(command: &'static str) -> NixError {
     let message = "its JSON has a shape that this version does not know: upgrade attic-node, or name store paths";
     NixError::Command(command, message.to_owned())
-}
-
-fn is_derivation(path: &StorePath) -> bool {
-    path.name().ends_with(".drv")
-}
-
-fn run(name: &'static str, command: &mut Command) -> Result<String, NixError> {
-    let printed = stdout_or_error(command, |message| NixError::Command(name, message))?;
-    Ok(String::from_utf8_lossy(&printed).into_owned())
 }
 
 fn run_json(name: &'static str, command: &mut Command) -> Result<Value, NixError> {
