@@ -152,7 +152,7 @@ pub(crate) fn report_too_large(
             }
         };
         let reason = format!("NAR of {}; {most}", bytes(path.info.nar_size));
-        to.event(&PushEvent::Failed(&path.info.path, &reason));
+        to.event(&PushEvent::Failed(&path.info.path.to_string(), &reason));
         Some((path.info.path.clone(), reason))
     };
     plan.iter().filter_map(failure).collect()

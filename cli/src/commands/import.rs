@@ -153,7 +153,7 @@ impl<'a> ImportRun<'a> {
     }
 
     fn record_unusable(&mut self, argument: &str, reason: &str) {
-        self.observer.event(&PushEvent::Unusable(argument, reason));
+        self.observer.event(&PushEvent::Failed(argument, reason));
         let failure = (argument.to_owned(), reason.to_owned());
         self.counts.failed.push(failure);
     }

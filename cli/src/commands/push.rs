@@ -232,7 +232,7 @@ impl PushInvocation<'_> {
     ) -> Result<Vec<(StorePath, String)>> {
         let args = self.args;
         for (argument, reason) in &self.unusable.reasons {
-            observer.event(&PushEvent::Unusable(argument, reason));
+            observer.event(&PushEvent::Failed(argument, reason));
         }
         let Some(plan) = plan else {
             wait::check(&self.client, args).await?;
@@ -242,7 +242,7 @@ impl PushInvocation<'_> {
             observer.event(&PushEvent::Excluded(info, reason));
         }
         for (path, reason) in &self.held_back {
-            observer.event(&PushEvent::Failed(path, reason));
+            observer.event(&PushEvent::Failed(&path.to_string(), reason));
         }
         report_skipped(&**observer, &plan.paths);
         let too_large = report_too_large(&**observer, &plan.paths);

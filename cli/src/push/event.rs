@@ -28,10 +28,8 @@ pub enum PushEvent<'a> {
     /// Nix will refuse to unpack the path, because this file is nested too deeply or has too long a
     /// name. Emitted each time the NAR is read.
     RefusedByNix(&'a StorePath, &'a Path),
-    /// A path that could not be pushed, and the reason.
-    Failed(&'a StorePath, &'a str),
-    /// An argument that names no valid path, and the reason.
-    Unusable(&'a str, &'a str),
+    /// A path that could not be pushed, or an argument that names no valid path, and the reason.
+    Failed(&'a str, &'a str),
     /// An object like `log/<derivation>` that could not be sent, and the reason. No path fails.
     ObjectFailed(&'a str, &'a str),
 }

@@ -502,7 +502,8 @@ impl BatchUploader {
     fn fail(&self, at: usize, reason: &str) {
         self.meter.end(at);
         let path = &self.paths[at].info.path;
-        self.observer.event(&PushEvent::Failed(path, reason));
+        self.observer
+            .event(&PushEvent::Failed(&path.to_string(), reason));
         self.state.fail(path.clone(), reason.to_owned());
     }
 

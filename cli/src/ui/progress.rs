@@ -90,12 +90,6 @@ impl ProgressPrinter {
         self.ui.note(format_args!("✅ {path} ({size})"));
     }
 
-    fn fail(&self, name: &str, reason: &str) {
-        if !self.lists_failures {
-            self.ui.note(format_args!("❌ {name}: {reason}"));
-        }
-    }
-
     fn end(&self, sent_bytes: u64) {
         let mut state = self.lock_state();
         state.sent_bytes += sent_bytes;
@@ -130,8 +124,8 @@ impl PushObserver for ProgressPrinter {
                  longer than 255 bytes",
                 file.display()
             )),
-            PushEvent::Failed(path, reason) => self.fail(&path.to_string(), reason),
-            PushEvent::Unusable(argument, reason) => self.fail(argument, reason),
+            PushEvent::Failed(..) if self.lists_failures => {}
+            PushEvent::Failed(name, reason) => self.ui.note(format_args!("❌ {name}: {reason}")),
             PushEvent::ObjectFailed(object, reason) => {
                 self.ui.warn(format_args!("not pushed: {object}: {reason}"));
             }
@@ -184,9 +178,6 @@ impl PushObserver for JsonLinesObserver {
             }),
             PushEvent::Failed(path, reason) => json!({
                 "event": "path", "path": path, "status": "failed", "reason": reason,
-            }),
-            PushEvent::Unusable(argument, reason) => json!({
-                "event": "path", "path": argument, "status": "failed", "reason": reason,
             }),
             PushEvent::ObjectFailed(object, reason) => json!({
                 "event": "object", "object": object, "status": "failed", "reason": reason,

@@ -175,7 +175,8 @@ impl BatchPusher {
         match batch.keys().next() {
             Some(path) if concerns_paths => {
                 let reason = chain(&error);
-                self.observer.event(&PushEvent::Failed(path, &reason));
+                self.observer
+                    .event(&PushEvent::Failed(&path.to_string(), &reason));
                 BatchOutcome::Pushed(UnsentPaths {
                     failed: vec![(path.clone(), reason)],
                     ..UnsentPaths::default()
@@ -354,7 +355,8 @@ impl BatchPusher {
             let info = &planned.path.info;
             let decision = &evaluation.decisions[index];
             if let Some((hold, reason)) = evaluation.explain_hold(index, cache, &store.store_dir) {
-                self.observer.event(&PushEvent::Failed(&info.path, &reason));
+                self.observer
+                    .event(&PushEvent::Failed(&info.path.to_string(), &reason));
                 unsent.failed.push((info.path.clone(), reason));
                 let mut inputs = DirectInputs::new();
                 for index in &decision.bad_inputs {
