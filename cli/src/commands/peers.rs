@@ -103,11 +103,7 @@ fn team_lines(all: &[PeerView]) -> Vec<String> {
         if let Some(builds) = &report.own_builds
             && builds.paths() > 0
         {
-            let line = if peer.is_self {
-                own_builds::line(builds)
-            } else {
-                own_builds::line_of_member(builds)
-            };
+            let line = own_builds::line_for(builds, if peer.is_self { "here" } else { "there" });
             only_there.push(format!("Builds of {name}: {line}"));
         }
     }

@@ -178,7 +178,7 @@ async fn flush(context: &Context, args: &QueueFlushArgs) -> Result<()> {
         retries_since: 0,
     };
     let Some(wait) = args.wait else {
-        pusher.check_cache().await?;
+        pusher.empty_plan().await?;
         let pushed = push_queued(ui, &queue, &mut pusher, retry).await?;
         return conclude(ui, args, &pusher.evaluator.args, &pushed);
     };

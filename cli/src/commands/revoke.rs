@@ -5,7 +5,7 @@ use serde_json::json;
 use crate::args::cluster::RevokeArgs;
 use crate::context::Context;
 use crate::exit::Result;
-use crate::input::members::{find_member, name_of, peers_in_cluster, short_id};
+use crate::input::members::{find_member, name_of, require_cluster, short_id};
 use crate::show::caveats::show_caveats;
 use crate::show::cluster::name_or_id;
 use crate::ui::inline;
@@ -13,7 +13,7 @@ use crate::ui::inline;
 pub(super) async fn run(context: &Context, args: &RevokeArgs) -> Result<()> {
     let ui = &context.ui;
     let client = context.client()?;
-    let peers = peers_in_cluster(&client).await?;
+    let peers = require_cluster(&client, client.peers().await?).await?;
     let node = find_member(&peers, &args.peer)?;
     let name = name_of(&peers, node);
     // Members choose their own names, and two may have the same.

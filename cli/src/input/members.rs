@@ -8,10 +8,6 @@ use attic_node_core::api::{NodeId, PeerState, PeerView};
 use crate::client::Client;
 use crate::exit::{CliError, Result};
 
-pub(crate) async fn peers_in_cluster(client: &Client) -> Result<Vec<PeerView>> {
-    require_cluster(client, client.peers().await?).await
-}
-
 /// Returns `peers` unchanged, or fails if the node is in no cluster.
 pub(crate) async fn require_cluster(
     client: &Client,
@@ -28,9 +24,8 @@ pub(crate) async fn require_cluster(
 pub(crate) fn find_member(peers: &[PeerView], text: &str) -> Result<NodeId> {
     // Current members win over nodes that have left, since each CI job leaves a node behind with its runner's name.
     let has_left = |peer: &PeerView| matches!(peer.state, PeerState::Left { .. });
-    let matches_a_member = peers
-        .iter()
-        .any(|peer| !has_left(peer) && is_match(text, peer.node, peer.name.as_deref()));
+    let is_named = |peer: &PeerView| is_match(text, peer.node, peer.name.as_deref());
+    let matches_a_member = peers.iter().any(|peer| !has_left(peer) && is_named(peer));
     let known = peers
         .iter()
         .filter(|peer| !(matches_a_member && has_left(peer)))
@@ -39,9 +34,7 @@ pub(crate) fn find_member(peers: &[PeerView], text: &str) -> Result<NodeId> {
             name: peer.name.clone(),
         });
     let known: Vec<KnownNode> = known.collect();
-    let is_listed = known
-        .iter()
-        .any(|known| is_match(text, known.node, known.name.as_deref()));
+    let is_listed = peers.iter().any(is_named);
     match find_known(&known, text) {
         Err(CliError::PeerNotIdentified(reason)) if !is_listed => Err(CliError::PeerNotIdentified(
             format!("{reason}; one that is already revoked is no longer listed"),

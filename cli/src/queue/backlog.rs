@@ -143,15 +143,10 @@ impl Backlog {
 
     /// Removes and returns the paths that have waited for longer than a week.
     pub(crate) fn expire(&mut self, now: u64) -> Vec<StorePath> {
-        let mut expired = Vec::new();
-        self.entries.retain(|path, entry| {
-            let is_kept = now.saturating_sub(entry.since) <= KEPT_MAX;
-            if !is_kept {
-                expired.push(path.clone());
-            }
-            is_kept
-        });
-        expired
+        let expired = self
+            .entries
+            .extract_if(.., |_, entry| now.saturating_sub(entry.since) > KEPT_MAX);
+        expired.map(|(path, _)| path).collect()
     }
 
     /// Resets all failure counts and makes every path due now.

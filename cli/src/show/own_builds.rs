@@ -9,17 +9,14 @@ pub(crate) fn line(builds: &UnreplicatedBuilds) -> String {
     line_for(builds, "here")
 }
 
-pub(crate) fn line_of_member(builds: &UnreplicatedBuilds) -> String {
-    line_for(builds, "there")
-}
-
 /// Returns the line about the builds that automatic pushes have left out.
 pub(crate) fn stayed_line(builds: u64) -> String {
     let builds = count(builds, "build");
     format!("{builds} in the last week; `attic-node queue list` names them")
 }
 
-fn line_for(builds: &UnreplicatedBuilds, location: &str) -> String {
+/// Like [`line()`], with another word for the machine's `location`.
+pub(crate) fn line_for(builds: &UnreplicatedBuilds, location: &str) -> String {
     if builds.paths() == 0 {
         return "nothing waits to be copied".to_owned();
     }
@@ -73,7 +70,7 @@ mod tests {
         assert_eq!(line(&builds), "2 paths not on a server yet: attic is full");
         builds.add(OnlyHereReason::Queued, 1, 0);
         assert_eq!(
-            line_of_member(&builds),
+            line_for(&builds, "there"),
             "1 path only there: queued; 2 paths not on a server yet: attic is full"
         );
     }

@@ -114,12 +114,8 @@ impl BatchPusher {
         }
     }
 
-    /// Checks that the node would accept a push to the cache.
-    pub(crate) async fn check_cache(&self) -> Result<()> {
-        self.empty_plan().await.map(drop)
-    }
-
-    async fn empty_plan(&self) -> Result<PushPlanReply> {
+    /// Checks that the node would accept a push to the cache, and on what terms.
+    pub(crate) async fn empty_plan(&self) -> Result<PushPlanReply> {
         let PushPolicyEvaluator { cache, store, .. } = &self.evaluator;
         empty_plan(&self.context.client()?, cache, &store.store_dir).await
     }
@@ -134,12 +130,12 @@ impl BatchPusher {
     }
 
     pub(crate) async fn check_cache_or_warn(&mut self) -> Result<()> {
-        match self.check_cache().await {
+        match self.empty_plan().await {
             Err(error) if is_unavailable(&error) => {
                 self.warn_once(&error);
                 Ok(())
             }
-            result => result,
+            result => result.map(drop),
         }
     }
 

@@ -45,11 +45,6 @@ pub(crate) struct PerRunQueues {
     pub(crate) excluded: PushQueue,
 }
 
-/// The lock that a command holds while it works on a run.
-pub(crate) struct RunLock {
-    _lock: File,
-}
-
 /// When the last pushes of a run are given up.
 #[derive(Clone, Copy)]
 pub(crate) struct PushTimeLimits {
@@ -77,7 +72,7 @@ impl PerRunQueues {
     }
 
     /// Creates and locks a run in `runs`. The words of `destination` identify where its paths may go.
-    pub(crate) fn begin(runs: &Path, destination: &[&str]) -> Result<(Self, RunLock)> {
+    pub(crate) fn begin(runs: &Path, destination: &[&str]) -> Result<(Self, File)> {
         let hash = blake3::hash(destination.join("\n").as_bytes()).to_hex();
         files::create_private_dir(runs).map_err(CliError::file("create", runs))?;
         // The directory is made under a name with a leading dot, which other runs skip, and renamed once it is locked.
@@ -101,12 +96,12 @@ impl PerRunQueues {
         self.name().get(..DESTINATION_LEN) == other.name().get(..DESTINATION_LEN)
     }
 
-    /// Locks the run. Returns `None` while another command works on it.
-    pub(crate) fn try_lock(&self) -> Option<RunLock> {
+    /// Locks the run until the file is closed. Returns `None` while another command works on it.
+    pub(crate) fn try_lock(&self) -> Option<File> {
         self.seen.create().ok()?;
         let lock = File::create(self.queue.dir().join("owner")).ok()?;
         lock.try_lock().ok()?;
-        Some(RunLock { _lock: lock })
+        Some(lock)
     }
 
     /// Has `pusher` keep its records with this run.

@@ -164,7 +164,7 @@ pub(crate) async fn push_queued(
             // The node is checked once more, since a long upload may break twice although the node was up in between.
             let is_dead = down_since
                 .is_some_and(|since: Instant| since.elapsed() >= retry.outage_max)
-                && pusher.check_cache().await.is_err();
+                && pusher.empty_plan().await.is_err();
             match outcome {
                 BatchOutcome::Unavailable(error) if !retry.waits_for_node || is_dead => {
                     locked.backlog.put_back(batch);

@@ -41,7 +41,9 @@ pub(super) fn write(context: &Context, args: &WriteHookScriptArgs) -> Result<()>
     let queue = PushQueue::new(&dir);
     // Root must not own files in another user's directory; there the hook makes the queue as that user.
     if !rustix::process::geteuid().is_root() || queue.owner()?.is_none() {
-        make_parent(&dir)?;
+        // The data directory is missing if no node has run yet.
+        let parent = dir.parent().unwrap_or(&dir);
+        create_private_dir(parent).map_err(CliError::file("create", parent))?;
         queue.create()?;
     }
     match hook::write_script(&file, &script) {
@@ -94,12 +96,6 @@ fn stable_program_path() -> Result<PathBuf> {
         is_stable && candidate.canonicalize().is_ok_and(|real| real == program)
     });
     Ok(link.unwrap_or(program))
-}
-
-/// Creates the data directory if no node has run yet.
-fn make_parent(dir: &Path) -> Result<()> {
-    let parent = dir.parent().unwrap_or(dir);
-    create_private_dir(parent).map_err(CliError::file("create", parent))
 }
 
 fn absolute(path: &Path) -> Result<PathBuf> {
