@@ -38,10 +38,7 @@ pub(super) async fn run(context: &Context, subcommand: CacheCommand) -> Result<(
 
 async fn create(context: &Context, args: CacheCreateArgs) -> Result<()> {
     let ui = &context.ui;
-    let key = match &args.key_file {
-        Some(file) => Some(read_secret_key(file)?),
-        None => None,
-    };
+    let key = args.key_file.as_deref().map(read_secret_key).transpose()?;
     let client = context.client()?;
     let mut settings = patch_from_args(&args.settings);
     settings.shared = args.local.then_some(false);

@@ -50,9 +50,12 @@ async fn push(ui: &Ui, dir: &JobDir) -> Result<()> {
         store: pusher.evaluator.store.clone(),
         start,
     });
+    // Queuing the builds that the hook has missed also gives them a GC root.
     let search = async || {
-        if let Some(unhooked) = &unhooked {
-            queue_unhooked(ui, unhooked.clone()).await;
+        if let Some(unhooked) = unhooked.clone()
+            && let Ok(Err(error)) = spawn_blocking(move || unhooked.queue_new()).await
+        {
+            ui.warn(chain(&error));
         }
     };
     // The search also runs before each push. If Nix deleted a pushed build before any search, it would count as lost.
@@ -66,12 +69,5 @@ async fn push(ui: &Ui, dir: &JobDir) -> Result<()> {
     tokio::select! {
         ended = pushing => ended,
         ended = searching => ended,
-    }
-}
-
-/// Searches Nix's database for builds that the hook has missed, and queues them, which also gives them a GC root.
-async fn queue_unhooked(ui: &Ui, unhooked: MissedBuildFinder) {
-    if let Ok(Err(error)) = spawn_blocking(move || unhooked.queue_new()).await {
-        ui.warn(chain(&error));
     }
 }

@@ -88,9 +88,7 @@ async fn start_cluster(ui: &Ui, dir: &Path) -> Result<[DemoMember; 3]> {
         let ticket = alice.invite().await?;
         let request = JoinRequest {
             ticket,
-            temporary: false,
-            cache: None,
-            pull: Vec::new(),
+            ..JoinRequest::default()
         };
         member.client.join(&request).await?;
     }

@@ -469,9 +469,7 @@ async fn join_with(
     }
     let request = JoinRequest {
         ticket,
-        temporary: false,
-        cache: None,
-        pull: Vec::new(),
+        ..JoinRequest::default()
     };
     let joined = joining::for_install(ui, client, &request).await;
     joined.inspect_err(|_| {

@@ -29,10 +29,8 @@ pub(super) async fn run(mut context: Context, args: &JoinArgs) -> Result<()> {
     context.sources.flags.extend(listen);
     let context = &context;
     let request = JoinRequest {
-        temporary: false,
-        cache: None,
-        pull: Vec::new(),
         ticket: ticket::read(&args.ticket.join(" "))?,
+        ..JoinRequest::default()
     };
     if args.share.share_builds == Some(true) && is_ticket_keyless(&request.ticket) {
         let message = format!("nothing was changed, since {KEYLESS_BUILDS}");

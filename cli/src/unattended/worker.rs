@@ -103,6 +103,7 @@ impl FlushRetryPolicy {
 }
 
 /// The result of [`push_queued`]: how many paths it had, how many Nix had collected, and how many were left out.
+#[derive(Default)]
 pub(crate) struct FlushResult {
     pub(crate) total: u64,
     pub(crate) gone: u64,
@@ -122,20 +123,16 @@ pub(crate) async fn push_queued(
     // Every path gets fresh attempts now, however long its backoff has grown.
     locked.backlog.reset_failures();
     let mut targets: BTreeSet<StorePath> = locked.backlog.entries().keys().cloned().collect();
-    let mut gone = 0;
-    let mut excluded = 0;
+    let mut result = FlushResult::default();
     let mut down_since = None;
     let mut waiting = None;
     loop {
         let (has_attempts_left, failed) = remaining(&locked.backlog, &targets, retry);
         if !has_attempts_left {
             save(locked).await?;
-            return Ok(FlushResult {
-                total: targets.len() as u64,
-                gone,
-                excluded,
-                failed,
-            });
+            result.total = targets.len() as u64;
+            result.failed = failed;
+            return Ok(result);
         }
         let batch = locked.backlog.take(unix_now(), pusher.batch_max);
         if batch.is_empty() {
@@ -143,9 +140,9 @@ pub(crate) async fn push_queued(
             sleep(LOCK_POLL_INTERVAL).await;
         } else {
             let outcome = pusher.push(&batch, &locked.backlog.held_back()).await;
-            gone += report_gone(ui, &outcome);
+            result.gone += report_gone(ui, &outcome);
             if let BatchOutcome::Pushed(unsent) = &outcome {
-                excluded += unsent.excluded;
+                result.excluded += unsent.excluded;
                 // References that failed are now queued too.
                 targets.extend(unsent.failed.iter().map(|(path, _)| path.clone()));
             }
