@@ -2,7 +2,7 @@
 //!
 //! - [`announce`] writes the records of paths, and [`outbox`] keeps them across a crash until then. [`flush`] waits
 //!   until peers have them. [`attachments`] and [`debug_links`] announce build logs, realisations and debug links.
-//! - [`planner`] decides what to do with each stored path, from the state that [`inspector`] gathers. [`queue`] has the
+//! - [`planner`] decides what to do with each stored path, from the state that its `inspector` gathers. [`queue`] has the
 //!   paths to plan again.
 //! - [`promises`] tracks this node's promises. [`retention`] pins and expires paths, and [`sole_copies`] finds those
 //!   that no other member has.
@@ -11,7 +11,6 @@ pub(crate) mod announce;
 pub(crate) mod attachments;
 pub(crate) mod debug_links;
 pub(crate) mod flush;
-pub(crate) mod inspector;
 pub(crate) mod outbox;
 pub(crate) mod planner;
 pub(crate) mod promises;

@@ -22,13 +22,15 @@ use crate::cluster::context::ClusterContext;
 use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::paths::announce::PathAnnouncer;
 use crate::cluster::paths::attachments::AttachmentTracker;
-use crate::cluster::paths::inspector::{PathInspector, is_awaiting_record};
+use crate::cluster::paths::planner::inspector::{PathInspector, is_awaiting_record};
 use crate::cluster::paths::promises::PromiseLedger;
 use crate::cluster::paths::retention::{PathRetention, RetentionReason};
 use crate::cluster::replica::change_error::LogChangeError;
 use crate::directory::view::PathKey;
 use crate::sys::expiring_map::ExpiringSet;
 use crate::sys::log::chain;
+
+pub(crate) mod inspector;
 
 /// Brings this node's stored paths into line with the cluster's directory. It is called when records change
 /// (`service/reactor.rs`), after a download, after a rejoin, and by the workers in `jobs/copies`.

@@ -4,7 +4,7 @@
 use crate::cluster::caches::applier::DirectoryApplier;
 use crate::cluster::caches::applier::adopt::is_rejoining;
 use crate::cluster::context::ClusterContext;
-use crate::cluster::paths::inspector::left_long_ago;
+use crate::cluster::paths::planner::inspector::left_long_ago;
 use crate::cluster::replica::change_error::LogChangeError;
 
 impl DirectoryApplier {
