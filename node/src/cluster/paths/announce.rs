@@ -317,11 +317,6 @@ impl PathAnnouncer {
             .status(key, &row.info.nar_hash, UnixTime(row.pushed_at))
     }
 
-    /// Returns whether this node may have missed the removal of a path that was pushed at this Unix time.
-    pub(crate) fn was_absent_since(&self, time: u64) -> bool {
-        self.context.members.files.absent_until() >= Some(time)
-    }
-
     /// Returns the number of paths that wait to be announced, without the oversized ones.
     pub(crate) fn count_pending(&self) -> usize {
         let pending = self.pending.read().len();

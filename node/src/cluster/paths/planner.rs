@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_p2p::copies::{PathAction, PlanTrigger, SweepDepth, plan};
+use attic_p2p::copies::{CacheMembers, PathAction, PlanTrigger, SweepDepth, plan};
 use attic_p2p::ids::CacheId;
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::RemovalReason;
@@ -22,7 +22,6 @@ use crate::cluster::context::ClusterContext;
 use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::paths::announce::PathAnnouncer;
 use crate::cluster::paths::attachments::AttachmentTracker;
-use crate::cluster::paths::planner::inspector::{PathInspector, is_awaiting_record};
 use crate::cluster::paths::promises::PromiseLedger;
 use crate::cluster::paths::retention::{PathRetention, RetentionReason};
 use crate::cluster::replica::change_error::LogChangeError;
@@ -57,6 +56,15 @@ pub(crate) type DeferredActions = Vec<(StorePathHash, PathAction)>;
 pub(crate) struct PlanFailure {
     pub(crate) paths: Vec<StorePathHash>,
     pub(crate) error: LogChangeError,
+}
+
+/// What is the same for all paths of one cache that are planned together.
+struct PlanBatch<'a> {
+    cache: &'a SharedCache,
+    members: CacheMembers,
+    is_cache_known: bool,
+    may_write: bool,
+    trigger: PlanTrigger,
 }
 
 impl PathPlanner {
@@ -136,10 +144,10 @@ impl PathPlanner {
         self.retention.drop_withdrawn_pins(cache)?;
         let mut remaining = DeferredActions::new();
         for_each_page(&local.store, cache, |rows| {
-            let inspector = self.inspector(cache, PlanTrigger::Rejoin);
+            let batch = self.batch(cache, PlanTrigger::Rejoin);
             let mut actions = DeferredActions::new();
             for row in rows {
-                actions.extend(self.plan_path(&inspector, *row.info.path.hash())?);
+                actions.extend(self.plan_path(&batch, *row.info.path.hash())?);
             }
             self.announce(cache, &mut actions)?;
             remaining.extend(actions);
@@ -182,11 +190,11 @@ impl PathPlanner {
             self.unrecorded.lock().retain(|(cache, _)| *cache != id);
             return (remaining, None);
         };
-        let inspector = self.inspector(&cache, trigger);
+        let batch = self.batch(&cache, trigger);
         let mut paths = Vec::new();
         let mut last_error = None;
         for &hash in hashes {
-            match self.plan_path(&inspector, hash) {
+            match self.plan_path(&batch, hash) {
                 Ok(actions) => remaining.extend(actions),
                 Err(error) => {
                     remaining.push((hash, PathAction::Wait));
@@ -225,7 +233,7 @@ impl PathPlanner {
 
     /// Returns whether a record for a stored path is about to arrive, from the outbox or from another member.
     pub(crate) fn is_awaiting_record(&self, path: PathKey) -> bool {
-        is_awaiting_record(&self.announcer, &self.expected_records, path)
+        self.announcer.is_pending(path.0, &path.1) || self.expected_records.contains(&path)
     }
 
     pub(crate) fn count_unrecorded_paths(&self) -> u64 {
@@ -243,15 +251,9 @@ impl PathPlanner {
         Some(cache)
     }
 
-    fn inspector<'a>(&'a self, cache: &'a SharedCache, trigger: PlanTrigger) -> PathInspector<'a> {
+    fn batch<'a>(&self, cache: &'a SharedCache, trigger: PlanTrigger) -> PlanBatch<'a> {
         let is_cache_known = self.context.view.directory().cache(cache.id).is_some();
-        PathInspector {
-            context: &self.context,
-            promises: &self.promises,
-            announcer: &self.announcer,
-            attachments: &self.attachments,
-            retention: &self.retention,
-            expected_records: &self.expected_records,
+        PlanBatch {
             may_write: self.context.log.may_write(cache.id),
             members: self.context.cache_members(cache.id),
             is_cache_known,
@@ -262,13 +264,13 @@ impl PathPlanner {
 
     fn plan_path(
         &self,
-        inspector: &PathInspector<'_>,
+        batch: &PlanBatch<'_>,
         hash: StorePathHash,
     ) -> Result<DeferredActions, LogChangeError> {
-        let cache = inspector.cache;
+        let cache = batch.cache;
         let store = &self.context.local.store;
         let row = store.listed_path(&cache.name, &hash)?;
-        let state = inspector.inspect(hash, row.as_ref())?;
+        let state = self.inspect(batch, hash, row.as_ref())?;
         if let Some(stored) = &state.stored
             && stored.mismatch.is_none()
         {
