@@ -19,6 +19,7 @@ use crate::cluster::exchange::ChunkExchange;
 use crate::cluster::log_writer::LogWriter;
 use crate::cluster::membership::members::{MembershipState, now};
 use crate::cluster::membership::reader_keys::PrivateCacheKeys;
+use crate::cluster::paths::queue::PathQueue;
 use crate::cluster::tasks::ClusterTasks;
 use crate::directory::events::ClusterEvents;
 use crate::directory::view::{DirectoryView, PathKey};
@@ -41,6 +42,8 @@ pub(crate) struct ClusterContext {
     pub(crate) bucket: Option<Arc<SharedBucket>>,
     /// The state of chunk transfers with peers, such as the upload limit, the traffic counters and the bans.
     pub(crate) exchange: ChunkExchange,
+    /// The paths whose copies and records must be checked again. Any code may add to it, and the workers take from it.
+    pub(crate) queue: Arc<PathQueue>,
     pub(crate) tasks: ClusterTasks,
     pub(crate) is_ci_job: bool,
     /// The members that a peer has last reported as connected to it, but that this node misses, each with that peer.

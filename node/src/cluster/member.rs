@@ -16,11 +16,15 @@ use crate::cluster::paths::attachments::AttachmentTracker;
 use crate::cluster::paths::outbox::Outbox;
 use crate::cluster::paths::planner::PathPlanner;
 use crate::cluster::paths::promises::PromiseLedger;
+use crate::cluster::paths::promises::bucket_copies::BucketCopyChecker;
+use crate::cluster::paths::promises::capacity::CapacityTracker;
+use crate::cluster::paths::promises::shortage::ShortageStats;
 use crate::cluster::paths::retention::PathRetention;
 use crate::cluster::provenance::NarProvenance;
 use crate::cluster::replica::driver::ReplicationCounters;
 use crate::cluster::replica::member_records::MemberRecords;
 use crate::cluster::requests::finder::PathFinder;
+use crate::cluster::requests::push_notices::PushNotices;
 use crate::cluster::requests::remote_signing::RemoteSigningState;
 use crate::cluster::requests::startup_sync::StartupSync;
 
@@ -31,6 +35,12 @@ pub(crate) struct Member {
     /// Publishes this node's certificate, heartbeats and departure.
     pub(crate) records: Arc<MemberRecords>,
     pub(crate) promises: Arc<PromiseLedger>,
+    /// Recent checks that the bucket has a path, on which eviction, handovers and leaving the cluster rely.
+    pub(crate) bucket_copies: Arc<BucketCopyChecker>,
+    /// The counts of paths with too few copies, which background scans update and `status` shows.
+    pub(crate) shortage: ShortageStats,
+    /// The space below the store's size cap. Pushes and requested copies reserve it, and handovers free it.
+    pub(crate) capacity: CapacityTracker,
     /// Publishes paths.
     pub(crate) announcer: Arc<PathAnnouncer>,
     /// Publishes build logs and realisations.
@@ -43,6 +53,7 @@ pub(crate) struct Member {
     pub(crate) configs: Arc<CacheConfigWriter>,
     /// Makes the local caches follow the directory.
     pub(crate) applier: Arc<DirectoryApplier>,
+    pub(crate) notices: Arc<PushNotices>,
     /// Looks up the paths that members have, in the directory or by querying them.
     pub(crate) finder: Arc<PathFinder>,
     /// Tracks which caches are entitled to a NAR's chunks, so that deduplication cannot leak private data.
@@ -79,15 +90,18 @@ impl Member {
         let configs = Arc::new(configs);
         let applier = Arc::new(DirectoryApplier::new(
             context.clone(),
-            promises.clone(),
             announcer.clone(),
             retention.clone(),
             planner.clone(),
             configs.clone(),
         ));
+        let notices = Arc::new(PushNotices::new(context.clone()));
         Self {
+            bucket_copies: Arc::new(BucketCopyChecker::new(context.clone())),
+            shortage: ShortageStats::default(),
+            capacity: CapacityTracker::new(context.local.store.clone()),
             records: Arc::new(MemberRecords::new(context.clone())),
-            finder: Arc::new(PathFinder::new(context.clone(), sync)),
+            finder: Arc::new(PathFinder::new(context.clone(), notices.clone(), sync)),
             provenance: Arc::new(NarProvenance::new(context.clone())),
             signings: Arc::default(),
             context,
@@ -98,6 +112,7 @@ impl Member {
             planner,
             configs,
             applier,
+            notices,
             addresses,
             names,
             counters,

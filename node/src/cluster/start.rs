@@ -124,6 +124,7 @@ pub(crate) async fn start(
         members: stored.members,
         reader_keys: stored.reader_keys,
         bucket: stored.bucket,
+        queue: Arc::default(),
         tasks: ClusterTasks::default(),
         is_ci_job,
         sightings: Arc::default(),

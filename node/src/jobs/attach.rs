@@ -76,7 +76,7 @@ pub(crate) async fn attach_uploads(jobs: &Arc<JobContext>) -> Result<(), StoreEr
 pub(crate) fn detach_evicted(jobs: &JobContext) -> Result<(), StoreError> {
     let store = &jobs.local.store;
     if let Some(member) = jobs.cluster.get() {
-        let queue = &member.promises.queue;
+        let queue = &member.context.queue;
         queue.request_sweep(SweepDepth::Store);
     }
     let caches = jobs.local.caches.snapshot();

@@ -13,6 +13,7 @@ use std::sync::Arc;
 
 use crate::cluster::member::Member;
 use crate::fetch::source::cluster_path::ClusterPathFetcher;
+use crate::jobs::bucket::backlog::UploadBacklog;
 use crate::jobs::bucket::check::BucketChecker;
 use crate::jobs::bucket::collect::{BucketCollector, PeriodicCollector};
 use crate::jobs::bucket::index::BucketIndexer;
@@ -38,6 +39,7 @@ pub(crate) mod wait;
 
 /// The bucket's jobs that requests and events call. They exist on every member with a bucket.
 pub(crate) struct BucketJobs {
+    pub(crate) backlog: Arc<UploadBacklog>,
     pub(crate) uploader: Arc<BucketUploader>,
     pub(crate) collector: Arc<BucketCollector>,
 }
@@ -52,15 +54,18 @@ impl BucketJobs {
     ) -> Option<Self> {
         let context = &member.context;
         let bucket = context.bucket.as_ref()?;
-        let uploader = Arc::new(BucketUploader::new(member, bucket, paths));
-        let collector = BucketCollector::new(context, bucket, &uploader, checker, history);
+        let backlog = Arc::new(UploadBacklog::default());
+        let uploader = Arc::new(BucketUploader::new(member, bucket, &backlog, paths));
+        let collector =
+            BucketCollector::new(context, bucket, &backlog, &uploader, checker, history);
         let collector = Arc::new(collector);
         let tasks = &context.tasks;
-        tasks.start_worker(BucketIndexer::new(member, bucket, &uploader));
+        tasks.start_worker(BucketIndexer::new(member, bucket, &backlog, &uploader));
         tasks.start_worker(WriteBehindWorker::new(&uploader));
         tasks.start_worker(BucketScrubber::new(context, bucket, &collector));
         tasks.start_worker(PeriodicCollector::new(&collector));
         Some(Self {
+            backlog,
             uploader,
             collector,
         })

@@ -53,7 +53,7 @@ fn confirm_in_bucket(jobs: &JobContext, paths: Vec<(CacheName, StorePathHash)>) 
         }
     }
     for (id, hashes) in by_cache {
-        let copies = &member.promises.bucket_copies;
+        let copies = &member.bucket_copies;
         copies.confirm_blocking(id, hashes);
     }
 }

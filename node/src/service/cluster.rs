@@ -158,7 +158,7 @@ impl Cluster {
     }
 
     pub(crate) fn backlog(&self) -> Option<&UploadBacklog> {
-        Some(&self.bucket_jobs.as_ref()?.uploader.backlog)
+        Some(&self.bucket_jobs.as_ref()?.backlog)
     }
 
     /// Returns the bucket's jobs if this node is a keeper.
@@ -201,7 +201,7 @@ impl Cluster {
         })
         .await;
         if let Some(keeper) = self.keeper() {
-            keeper.uploader.backlog.finish().await;
+            keeper.backlog.finish().await;
         }
         repair.warn_of_sole_pushes().await;
     }

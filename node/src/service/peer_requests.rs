@@ -46,7 +46,7 @@ pub(crate) async fn respond(
         }
         // The sender asks which of these paths, each with a given NAR, are intact in the cluster's S3 bucket.
         PeerQuery::InBucket { cache, versions } => {
-            let copies = &cluster.member.promises.bucket_copies;
+            let copies = &cluster.member.bucket_copies;
             PeerReply::InBucket(copies.reply_to_member(from, cache, versions).await?)
         }
         PeerQuery::PushedBy(request) => {
@@ -128,10 +128,10 @@ fn respond_blocking(cluster: &Arc<Cluster>, from: NodeId, query: PeerQuery) -> O
         )),
         // The sender skips this node in lookups of unknown paths, until `Pushing` tells it that new paths arrive here.
         PeerQuery::WatchPushes => Some(PeerReply::WatchPushes(
-            cluster.member.finder.notices.add_watcher(from),
+            cluster.member.notices.add_watcher(from),
         )),
         PeerQuery::Pushing => {
-            cluster.member.finder.notices.receive_notice(from);
+            cluster.member.notices.receive_notice(from);
             Some(PeerReply::Pushing)
         }
         // Neighbours test whether a public cache is faster than this node. They share an uplink, so they queue here.

@@ -106,7 +106,7 @@ impl Push {
     /// Tries to free `len` bytes, by having other members take over paths that this node promised to keep.
     fn free_space(&self, len: u64) -> Result<(), StoreError> {
         match self.services.cluster.get() {
-            Some(cluster) if len > 0 => cluster.member.promises.capacity.make_space(len),
+            Some(cluster) if len > 0 => cluster.member.capacity.make_space(len),
             Some(_) | None => Ok(()),
         }
     }
@@ -206,7 +206,7 @@ impl Push {
         let nar_sizes = mem::take(&mut publication.nar_sizes);
         let results = publication.results().await;
         if let Some(cluster) = self.services.cluster.get() {
-            cluster.member.finder.notices.notify_watchers().await;
+            cluster.member.notices.notify_watchers().await;
         }
         count_results(&self.services.local.metrics, &nar_sizes, &results);
         results

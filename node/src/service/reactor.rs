@@ -120,7 +120,7 @@ pub(crate) fn apply_changes(cluster: &Cluster, changes: Vec<DirectoryChange>) {
             }
             // The path has a new build log or realisation, which may need copies.
             DirectoryChange::Attachment { cache, hash } => {
-                member.promises.queue.paths.add((cache, hash))
+                member.context.queue.paths.add((cache, hash))
             }
             DirectoryChange::Durable(node) => {
                 // If another keeper has written to the bucket, this node's index of the bucket is out of date.
@@ -135,7 +135,7 @@ pub(crate) fn apply_changes(cluster: &Cluster, changes: Vec<DirectoryChange>) {
                 // The change may have retired a signing key. The journal is updated now, so that a cluster that is
                 // rebuilt from the bucket does not get that key back.
                 if let Some(keeper) = cluster.keeper() {
-                    keeper.uploader.backlog.request_journal_write();
+                    keeper.backlog.request_journal_write();
                 }
             }
             DirectoryChange::PromiseWithdrawn(_) => events.send(ClusterEvent::CopiesChanged),

@@ -15,7 +15,6 @@ use crate::cluster::caches::steps::{ApplyStep, ApplySteps};
 use crate::cluster::context::ClusterContext;
 use crate::cluster::paths::announce::PathAnnouncer;
 use crate::cluster::paths::planner::PathPlanner;
-use crate::cluster::paths::promises::PromiseLedger;
 use crate::cluster::paths::retention::PathRetention;
 use crate::cluster::replica::change_error::LogChangeError;
 use crate::local_node::retention_period;
@@ -33,7 +32,6 @@ pub(crate) mod step_runner;
 /// block, so async code calls them through `HasLogWriter::blocking`.
 pub(crate) struct DirectoryApplier {
     context: ClusterContext,
-    promises: Arc<PromiseLedger>,
     announcer: Arc<PathAnnouncer>,
     retention: Arc<PathRetention>,
     planner: Arc<PathPlanner>,
@@ -53,7 +51,6 @@ pub(crate) struct DirectoryApplier {
 impl DirectoryApplier {
     pub(crate) fn new(
         context: ClusterContext,
-        promises: Arc<PromiseLedger>,
         announcer: Arc<PathAnnouncer>,
         retention: Arc<PathRetention>,
         planner: Arc<PathPlanner>,
@@ -61,7 +58,6 @@ impl DirectoryApplier {
     ) -> Self {
         Self {
             context,
-            promises,
             announcer,
             retention,
             planner,

@@ -219,7 +219,7 @@ impl PathAnnouncer {
         if outbox.read().cause(cache.id, hash) == Some(AnnounceCause::Repeated) {
             self.clear_locked(outbox, cache.id, &[*hash]);
             // The planner, which decides whether a stored path stays, was waiting for this record and must look again.
-            self.promises.queue.paths.add(key);
+            self.context.queue.paths.add(key);
         }
         Ok(None)
     }
@@ -243,7 +243,7 @@ impl PathAnnouncer {
             let known = self.context.view.directory().versions(cache.id, hash);
             if known.iter().any(|other| *other != nar) {
                 // The push may have replaced a NAR that this node has promised. A scan of all paths withdraws that.
-                self.promises.queue.request_sweep(SweepDepth::Store);
+                self.context.queue.request_sweep(SweepDepth::Store);
             }
             nars.push(nar);
             versions.push(VersionTag::new(&hash, nar));

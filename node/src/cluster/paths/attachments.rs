@@ -45,7 +45,7 @@ impl AttachmentTracker {
             recent_uploads.pop_front();
         }
         recent_uploads.push_back((path, Instant::now()));
-        self.promises.queue.paths.add(path);
+        self.context.queue.paths.add(path);
     }
 
     /// Returns the paths with uploads that other members may not have fetched yet.
@@ -90,7 +90,7 @@ impl AttachmentTracker {
                         !stored.is_empty()
                     };
                 // Adding a path that is already queued would reset its backoff.
-                let queue = &self.promises.queue.paths;
+                let queue = &self.context.queue.paths;
                 if is_due && !queue.contains(&(cache.id, hash)) {
                     queue.add((cache.id, hash));
                 }

@@ -156,8 +156,8 @@ impl PathPlanner {
         self.retention.announce_pins(cache)?;
         local.caches.finish_resharing(&cache.name)?;
         self.enqueue(cache.id, remaining, AnnounceCause::Repeated);
-        self.promises.queue.request_sweep(SweepDepth::Store);
-        self.promises.queue.request_sweep(SweepDepth::Copies);
+        self.context.queue.request_sweep(SweepDepth::Store);
+        self.context.queue.request_sweep(SweepDepth::Copies);
         Ok(())
     }
 
@@ -353,7 +353,7 @@ impl PathPlanner {
     }
 
     fn enqueue(&self, id: CacheId, remaining: DeferredActions, cause: AnnounceCause) {
-        let queue = &self.promises.queue;
+        let queue = &self.context.queue;
         for (hash, action) in remaining {
             match action {
                 PathAction::RequestCopies(_) => queue.add_for_copies((id, hash), cause),

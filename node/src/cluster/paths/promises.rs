@@ -19,10 +19,6 @@ use crate::caches::rows::for_each_row;
 use crate::cluster::context::ClusterContext;
 use crate::cluster::log_writer::{CommitError, PendingCommit};
 use crate::cluster::network::path_version::PathVersion;
-use crate::cluster::paths::promises::bucket_copies::BucketCopyChecker;
-use crate::cluster::paths::promises::capacity::CapacityTracker;
-use crate::cluster::paths::promises::shortage::ShortageStats;
-use crate::cluster::paths::queue::PathQueue;
 use crate::cluster::replica::change_error::log_failure;
 use crate::directory::view::PathKey;
 use crate::sys::task::spawn;
@@ -31,8 +27,8 @@ pub(crate) mod bucket_copies;
 pub(crate) mod capacity;
 pub(crate) mod shortage;
 
-/// Gives and withdraws this node's promises. It keeps the changes that have not reached the log yet, and what the node
-/// has learnt about other copies. None of that is on disk. The methods block, unless they are async.
+/// Gives and withdraws this node's promises. It keeps, in memory, the changes that have not reached the log yet. The
+/// methods block, unless they are async.
 ///
 /// A pushed path is promised when it is announced, and any other when the node is asked to keep it. Code that deletes
 /// or replaces a path withdraws the promise. The workers in `jobs/copies` make the other calls.
@@ -46,14 +42,6 @@ pub(crate) mod shortage;
 ///   next [`withdraw_broken`](Self::withdraw_broken) finds evicted and damaged paths.
 pub(crate) struct PromiseLedger {
     context: ClusterContext,
-    /// Recent checks that the bucket has a path, on which eviction, handovers and leaving the cluster rely.
-    pub(crate) bucket_copies: Arc<BucketCopyChecker>,
-    /// The paths whose copies and records must be checked again. Any code may add to it, and the workers take from it.
-    pub(crate) queue: PathQueue,
-    /// The counts of paths with too few copies, which background scans update and `status` shows.
-    pub(crate) shortage: ShortageStats,
-    /// The space below the store's size cap. Pushes and requested copies reserve it, and handovers free it.
-    pub(crate) capacity: CapacityTracker,
     /// This is locked for writing while this node leaves the cluster.
     pub(crate) leaving: RwLock<()>,
     unlogged: Arc<Mutex<UnloggedChanges>>,
@@ -75,11 +63,7 @@ pub(crate) type LogWriteFuture = BoxFuture<'static, Result<(), CommitError>>;
 impl PromiseLedger {
     pub(crate) fn new(context: ClusterContext) -> Self {
         Self {
-            capacity: CapacityTracker::new(context.local.store.clone()),
-            bucket_copies: Arc::new(BucketCopyChecker::new(context.clone())),
-            shortage: ShortageStats::default(),
             leaving: RwLock::default(),
-            queue: PathQueue::default(),
             unlogged: Arc::default(),
             context,
         }
@@ -203,7 +187,7 @@ impl PromiseLedger {
             drop(self.promise(cache, &[version])?);
         }
         // The sweep retracts this node's announcement that it has the replaced NAR.
-        self.queue.request_sweep(SweepDepth::Store);
+        self.context.queue.request_sweep(SweepDepth::Store);
         self.withdraw_deleted(cache, &[replaced])
     }
 
@@ -279,7 +263,7 @@ impl PromiseLedger {
         }
         if tags.len() < rows.len() {
             // The paths without a withdrawal may have a promise on its way into the log. The sweep withdraws it.
-            self.queue.request_sweep(SweepDepth::Store);
+            self.context.queue.request_sweep(SweepDepth::Store);
         }
         drop(self.append_withdrawals(cache, tags));
         Ok(())

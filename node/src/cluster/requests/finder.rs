@@ -40,7 +40,7 @@ pub(crate) struct PathFinder {
     context: ClusterContext,
     /// Delays misses just after startup, until this node has contacted the other members.
     pub(crate) sync: StartupSync,
-    pub(crate) notices: Arc<PushNotices>,
+    notices: Arc<PushNotices>,
     state: Arc<Mutex<FinderState>>,
 }
 
@@ -63,9 +63,13 @@ struct CachedPeerRecord {
 }
 
 impl PathFinder {
-    pub(crate) fn new(context: ClusterContext, sync: StartupSync) -> Self {
+    pub(crate) fn new(
+        context: ClusterContext,
+        notices: Arc<PushNotices>,
+        sync: StartupSync,
+    ) -> Self {
         Self {
-            notices: Arc::new(PushNotices::new(context.clone())),
+            notices,
             state: Arc::default(),
             context,
             sync,

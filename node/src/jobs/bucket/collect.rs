@@ -17,7 +17,7 @@ use crate::api::failure::Failure;
 use crate::bucket::SharedBucket;
 use crate::cluster::context::ClusterContext;
 use crate::cluster::paths::promises::bucket_copies::find_in_bucket;
-use crate::jobs::bucket::backlog::WriteError;
+use crate::jobs::bucket::backlog::{UploadBacklog, WriteError};
 use crate::jobs::bucket::check::{BucketChecker, bucket_failure, collection_failure};
 use crate::jobs::bucket::collect::journal_cache::JournalCache;
 use crate::jobs::bucket::collect::run::{CollectError, CollectionRun};
@@ -40,6 +40,7 @@ mod run;
 pub(crate) struct BucketCollector {
     context: ClusterContext,
     bucket: Arc<SharedBucket>,
+    backlog: Arc<UploadBacklog>,
     uploader: Arc<BucketUploader>,
     checker: Arc<BucketChecker>,
     history: Arc<GcHistory>,
@@ -51,6 +52,7 @@ impl BucketCollector {
     pub(crate) fn new(
         context: &ClusterContext,
         bucket: &Arc<SharedBucket>,
+        backlog: &Arc<UploadBacklog>,
         uploader: &Arc<BucketUploader>,
         checker: &Arc<BucketChecker>,
         history: &Arc<GcHistory>,
@@ -58,6 +60,7 @@ impl BucketCollector {
         Self {
             context: context.clone(),
             bucket: Arc::clone(bucket),
+            backlog: Arc::clone(backlog),
             uploader: Arc::clone(uploader),
             checker: Arc::clone(checker),
             history: Arc::clone(history),
@@ -178,7 +181,7 @@ impl BucketCollector {
         let conflict = match collected {
             Ok(Ok(reply)) => return Ok(BucketGcReply { millis, ..reply }),
             Ok(Err(error @ CollectError::NotReady)) => {
-                let write_error = self.uploader.backlog.progress().error;
+                let write_error = self.backlog.progress().error;
                 write_error.unwrap_or_else(|| error.to_string())
             }
             Ok(Err(error @ CollectError::Behind(_))) => error.to_string(),

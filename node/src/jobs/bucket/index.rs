@@ -57,13 +57,14 @@ impl BucketIndexer {
     pub(super) fn new(
         member: &Arc<Member>,
         bucket: &Arc<SharedBucket>,
+        backlog: &Arc<UploadBacklog>,
         uploader: &Arc<BucketUploader>,
     ) -> Self {
         Self {
             member: Arc::clone(member),
             bucket: Arc::clone(bucket),
-            backlog: Arc::clone(&uploader.backlog),
-            logs: JournalLogReader::open(member, bucket, &uploader.backlog),
+            backlog: Arc::clone(backlog),
+            logs: JournalLogReader::open(member, bucket, backlog),
             lost_paths: LostPathDetector::new(&member.context, bucket, uploader),
             has_more: false,
             listed_at: None,

@@ -62,7 +62,7 @@ pub(crate) struct BucketUploader {
     provenance: Arc<NarProvenance>,
     bucket: Arc<SharedBucket>,
     paths: Arc<ClusterPathFetcher>,
-    pub(crate) backlog: Arc<UploadBacklog>,
+    backlog: Arc<UploadBacklog>,
     /// The paths that were announced as durable, but that the bucket has lost. This list is saved on disk.
     reuploads: ReuploadList,
     /// The cell is empty until the end of the journal has been found.
@@ -168,6 +168,7 @@ impl BucketUploader {
     pub(crate) fn new(
         member: &Member,
         bucket: &Arc<SharedBucket>,
+        backlog: &Arc<UploadBacklog>,
         paths: &Arc<ClusterPathFetcher>,
     ) -> Self {
         Self {
@@ -175,7 +176,7 @@ impl BucketUploader {
             provenance: Arc::clone(&member.provenance),
             bucket: Arc::clone(bucket),
             paths: Arc::clone(paths),
-            backlog: Arc::default(),
+            backlog: Arc::clone(backlog),
             reuploads: ReuploadList::open(member.context.members.files.clone()),
             journal: OnceCell::new(),
         }

@@ -64,15 +64,14 @@ pub(crate) fn eviction_clearance(
 }
 
 fn copy_role(member: &Member, id: CacheId, row: &PathRow) -> CopyRole {
-    let promises = &member.promises;
     let hash = *row.info.path.hash();
     if member.context.is_standalone() {
         CopyRole::Spare
     } else if member.announcer.is_pending(id, &hash) {
         // This is checked before the promises, because a path stops being pending once its promise is logged.
         CopyRole::Unannounced
-    } else if promises.must_keep(id, row) {
-        CopyRole::Needed(promises.bucket_copies.clearance((id, hash)))
+    } else if member.promises.must_keep(id, row) {
+        CopyRole::Needed(member.bucket_copies.clearance((id, hash)))
     } else {
         CopyRole::Spare
     }
@@ -86,7 +85,7 @@ pub(crate) fn needs_handover(member: &Member, cache: &SharedCache, row: &PathRow
 /// Returns whether an upstream or the bucket (even if `Unconfirmed`) has a path, so it can be evicted though promised.
 pub(crate) fn is_safe_elsewhere(member: &Member, cache: &SharedCache, info: &PathInfo) -> bool {
     let path = (cache.id, *info.path.hash());
-    let copy = CopyRole::Needed(member.promises.bucket_copies.clearance(path));
+    let copy = CopyRole::Needed(member.bucket_copies.clearance(path));
     may_evict(copy, || is_upstream(&member.context.local, cache, info)) != EvictDecision::Refused
 }
 

@@ -96,7 +96,7 @@ impl Worker for HandoverJob {
     /// Runs one round. Pushes wait for its end, so it wakes them even after an error.
     async fn step(&mut self) -> Result<Duration, StoreError> {
         let member = &self.member;
-        let capacity = &member.promises.capacity;
+        let capacity = &member.capacity;
         let (excess, paths) = match member.blocking(find_handover_candidates).await {
             Ok(Some(due)) => due,
             none_or_error => {
@@ -127,7 +127,7 @@ impl Worker for HandoverJob {
     }
 
     async fn woken(&mut self) {
-        self.member.promises.capacity.wait_for_push_demand().await;
+        self.member.capacity.wait_for_push_demand().await;
     }
 }
 
@@ -151,14 +151,12 @@ enum ProtectionReason {
 fn find_handover_candidates(
     member: &Member,
 ) -> Result<Option<(u64, Vec<ProtectedPath>)>, StoreError> {
-    let Member {
-        context, promises, ..
-    } = member;
-    let capacity = &promises.capacity;
+    let context = &member.context;
+    let capacity = &member.capacity;
     let store = &context.local.store;
     // While the bucket is unreachable its paths cannot be evicted, but that alone is no reason to move them. A
     // standalone node, with neither a bucket nor another member, evicts without any handover.
-    let can_wait = promises.bucket_copies.is_bucket_unreachable() && !capacity.is_push_waiting();
+    let can_wait = member.bucket_copies.is_bucket_unreachable() && !capacity.is_push_waiting();
     if can_wait || context.is_standalone() || context.connected().is_empty() {
         return Ok(None);
     }
@@ -178,7 +176,7 @@ fn find_handover_candidates(
                 cache: cache.id,
                 version: PathVersion::of(&row.info),
                 len: store.nar(&nar)?.map_or(0, |nar| nar.file_size),
-                reason: if promises.is_promised(cache.id, &row) {
+                reason: if member.promises.is_promised(cache.id, &row) {
                     ProtectionReason::Promised
                 } else {
                     ProtectionReason::MayBeLastCopy
@@ -193,7 +191,7 @@ fn find_handover_candidates(
 /// because a check of the bucket is valid only for seconds.
 async fn evict_durable(member: &Arc<Member>, id: CacheId, paths: &mut Vec<ProtectedPath>) -> u64 {
     let hashes = paths.iter().map(|path| path.version.hash).collect();
-    let confirmed = member.promises.bucket_copies.confirm(id, hashes).await;
+    let confirmed = member.bucket_copies.confirm(id, hashes).await;
     if confirmed.is_empty() {
         return 0;
     }

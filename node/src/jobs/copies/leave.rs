@@ -152,7 +152,7 @@ async fn drop_paths_in_bucket(member: &Member, transfers: &mut TransfersByCache)
             let announced = hashes
                 .filter(|hash| !member.announcer.is_pending(*id, hash))
                 .collect();
-            let confirmed = member.promises.bucket_copies.confirm(*id, announced).await;
+            let confirmed = member.bucket_copies.confirm(*id, announced).await;
             if confirmed.is_empty() {
                 break;
             }

@@ -35,13 +35,13 @@ pub(crate) fn count_lost(member: &Member) {
             }
         }
     }
-    member.promises.shortage.set_lost(lost);
+    member.shortage.set_lost(lost);
 }
 
 /// Returns the lost paths of the last count, without those that were pushed, found or removed since.
 pub(crate) fn lost_paths(member: &Member) -> LostPaths {
     let context = &member.context;
-    let counted = member.promises.shortage.lost();
+    let counted = member.shortage.lost();
     let mut lost = LostPaths::default();
     if counted.listed.is_empty() {
         return lost;

@@ -52,7 +52,7 @@ impl ReplicationMonitor {
         let is_repairing = self.running_repair.is_some();
         if is_repairing {
             self.schedule.schedule_progress_count();
-        } else if self.member.promises.queue.take_sweep(SweepDepth::Copies) {
+        } else if self.member.context.queue.take_sweep(SweepDepth::Copies) {
             self.schedule.bring_forward();
         }
         if !self.schedule.until_count().is_zero() {
@@ -76,7 +76,7 @@ impl ReplicationMonitor {
         if let Some(running) = &mut self.running_repair {
             let result = running.await.unwrap_or_default();
             self.running_repair = None;
-            self.member.promises.shortage.set_stuck(result.stuck);
+            self.member.shortage.set_stuck(result.stuck);
             self.schedule.after_repair(&result);
         } else {
             tokio::select! {
@@ -94,7 +94,7 @@ impl ReplicationMonitor {
         let found = member.blocking(find_shortfalls).await;
         // `missing` counts the stored paths with too few copies, and `missed` those that this node has not promised
         // although it is configured to keep all. `uncopied` has its own pushes that are not yet safe without it.
-        let shortage = &member.promises.shortage;
+        let shortage = &member.shortage;
         shortage.set_under_replicated(found.missing, found.missed);
         shortage.set_uncopied(found.uncopied);
         self.schedule.after_count(started_at.elapsed());

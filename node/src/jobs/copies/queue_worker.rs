@@ -48,7 +48,7 @@ impl Worker for PathQueueWorker {
     }
 
     async fn step(&mut self) -> Result<Duration, Arc<LogChangeError>> {
-        let queue = &self.member.promises.queue;
+        let queue = &self.member.context.queue;
         let events = &self.member.context.events;
         let mut due = BTreeMap::<CacheId, BTreeMap<StorePathHash, u32>>::new();
         for ((id, hash), failures) in queue.paths.take_due(HASHES_MAX) {
@@ -104,7 +104,7 @@ impl Worker for PathQueueWorker {
     /// The queue decides when to wake, so that the worker's pause after an error does not delay other paths. A change
     /// of the connected members brings the retries forward, since they may succeed now.
     async fn woken(&mut self) {
-        let paths = &self.member.promises.queue.paths;
+        let paths = &self.member.context.queue.paths;
         tokio::select! {
             () = sleep(paths.until_due().unwrap_or(UNTIL_WOKEN)) => {}
             () = paths.changed() => {}
@@ -180,7 +180,7 @@ impl PathQueueWorker {
             for versions in batch.missing_copies.chunks(HASHES_MAX) {
                 requester.search(versions).await;
             }
-            let queue = &self.member.promises.queue;
+            let queue = &self.member.context.queue;
             queue.request_sweep(SweepDepth::Copies);
         }
         if !batch.with_attachments.is_empty() {

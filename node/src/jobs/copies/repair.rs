@@ -199,7 +199,7 @@ impl CopyRepairer {
         let sole = self.member.blocking(sole_paths).await;
         let mut paths = sole.values().flatten().count() as u64;
         if paths >= SOLE_MAX as u64 {
-            paths = paths.max(self.member.promises.shortage.missing().paths);
+            paths = paths.max(self.member.shortage.missing().paths);
         }
         if context.local.config.cluster.replicas > 1 && !context.view.is_only_member() {
             paths = paths.max(self.member.announcer.count_pending() as u64);

@@ -75,7 +75,7 @@ struct CopyInProgress {
 impl Drop for CopyInProgress {
     fn drop(&mut self) {
         let responder = &self.responder;
-        responder.member.promises.capacity.end_reservation(self.len);
+        responder.member.capacity.end_reservation(self.len);
         let key = (self.id, self.version);
         responder.state.lock().working.remove(&key);
     }
@@ -370,7 +370,7 @@ impl PromiseResponder {
         for version in &promised {
             if view.directory().has_attachments(cache.id, version.hash) {
                 self.member
-                    .promises
+                    .context
                     .queue
                     .paths
                     .add((cache.id, version.hash));
@@ -392,7 +392,7 @@ impl PromiseResponder {
 impl CopyInProgress {
     /// Reserves space for the path until the work is over. Returns false if it does not fit.
     fn reserve(&mut self, len: u64, kind: ReservationKind) -> bool {
-        let capacity = &self.responder.member.promises.capacity;
+        let capacity = &self.responder.member.capacity;
         let fits = len == 0 || log_failure(capacity.reserve(len, kind)) == Some(true);
         if fits {
             self.len = len;

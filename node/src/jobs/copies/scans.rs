@@ -66,7 +66,7 @@ impl Worker for PathScanWorker {
 
     async fn woken(&mut self) {
         tokio::select! {
-            () = self.member.promises.queue.sweep_requested.notified() => {}
+            () = self.member.context.queue.sweep_requested.notified() => {}
             () = self.monitor.wait_for_change() => {}
         }
     }

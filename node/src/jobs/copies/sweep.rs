@@ -49,7 +49,7 @@ impl StoreSweeper {
 
     /// Returns the depth of the sweep that should run now, if any, and consumes the requests for it.
     pub(super) fn take_due(&mut self) -> Option<SweepDepth> {
-        let queue = &self.member.promises.queue;
+        let queue = &self.member.context.queue;
         let state = StoreChangeMarker::read(&self.member);
         if self.last_seen.replace(state) != Some(state) {
             queue.request_sweep(SweepDepth::Store);
@@ -69,7 +69,7 @@ impl StoreSweeper {
         let swept = member.blocking(move |member| sweep(member, depth)).await;
         match swept {
             Ok(()) => self.last_sweep = LastSweep::ended_now(started_at.elapsed()),
-            Err(_) => member.promises.queue.requeue_sweep(depth),
+            Err(_) => member.context.queue.requeue_sweep(depth),
         }
         swept
     }

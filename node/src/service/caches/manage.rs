@@ -259,7 +259,7 @@ pub(crate) async fn wait_for_key_journal(services: &Services) {
     if let Some(cluster) = services.cluster.get()
         && let Some(keeper) = cluster.keeper()
     {
-        keeper.uploader.backlog.flush_journal().await;
+        keeper.backlog.flush_journal().await;
     }
 }
 

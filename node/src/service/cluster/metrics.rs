@@ -17,7 +17,6 @@ impl Cluster {
         let lags = peers.filter_map(|peer| Some(self.context.view.lag(peer.node)?.behind));
         let repairs = self.context.view.replica().repair_stats();
         let too_long = self.context.view.replica().too_long_count();
-        let promises = &self.member.promises;
         ClusterValues {
             peers: status.peers.len() as u64,
             members,
@@ -30,7 +29,7 @@ impl Cluster {
             gossip_rejected: counters.gossip_rejected,
             gossip_lag_segments: lags.max().unwrap_or(0),
             gossip_queue_paths: self.member.announcer.count_pending() as u64,
-            copies_queue_paths: promises.queue.paths.untried_count() as u64,
+            copies_queue_paths: self.context.queue.paths.untried_count() as u64,
             sync_sent_bytes: counters.sync_sent_bytes,
             sync_received_bytes: counters.sync_received_bytes,
             misbehaviour: counters.misbehaved,
@@ -62,8 +61,8 @@ impl Cluster {
             addresses_confirmed: status.counters.confirmed,
             circuits_carried: status.counters.circuits_carried,
             holes_punched: status.counters.punched,
-            promised_paths: promises.count_promises() as u64,
-            paths_lacking_copies: promises.shortage.missing().paths,
+            promised_paths: self.member.promises.count_promises() as u64,
+            paths_lacking_copies: self.member.shortage.missing().paths,
         }
     }
 }

@@ -207,13 +207,12 @@ pub(super) fn flag_if_full(
 /// Explains why this node cannot evict its paths, which first needs the bucket or another member to keep them.
 pub(super) fn why_full(services: &Services, cache: &CacheName) -> Option<String> {
     let cluster = services.cluster.get()?;
-    let promises = &cluster.member.promises;
-    if promises.bucket_copies.is_bucket_unreachable() {
+    if cluster.member.bucket_copies.is_bucket_unreachable() {
         return Some(
             "the bucket does not answer, so the paths that it has cannot make room".to_owned(),
         );
     }
-    if !promises.capacity.is_missing_writer() {
+    if !cluster.member.capacity.is_missing_writer() {
         return None;
     }
     Some(format!(

@@ -238,9 +238,8 @@ impl<'a> UnreplicatedCounter<'a> {
         let pending = announcer.pending_paths().into_iter();
         let pending = pending.filter(|(cache, _)| *cache == id);
         let mut hashes: Vec<_> = pending.map(|(_, hash)| hash).collect();
-        let promises = &self.cluster.member.promises;
         let servers = self.copies.members.servers();
-        let last_scan = promises.shortage.uncopied(id, servers);
+        let last_scan = self.cluster.member.shortage.uncopied(id, servers);
         hashes.extend(last_scan.listed);
         let directory = context.view.directory();
         if directory.seq(context.me) > last_scan.log_end {
@@ -254,7 +253,7 @@ impl<'a> UnreplicatedCounter<'a> {
         let sampled = self.add_not_on_server(&hashes, last_scan.unlisted_not_on_server);
         if last_scan.unlisted_not_on_server > 0 && sampled < SAMPLE_LEN {
             // The sample is no longer full, so a server is catching up and the estimate is stale. A new scan renews it.
-            promises.queue.request_sweep(SweepDepth::Copies);
+            self.cluster.context.queue.request_sweep(SweepDepth::Copies);
         }
     }
 
@@ -383,7 +382,7 @@ impl<'a> UnreplicatedCounter<'a> {
                 .as_ref()
                 .is_some_and(|bucket| bucket.is_reachable());
         let keepers = view.other_keepers_with_bucket();
-        let stuck = self.cluster.member.promises.shortage.missing().stuck;
+        let stuck = self.cluster.member.shortage.missing().stuck;
         // `stuck` describes the paths that got too few copies at the last attempt. If each that has only one copy has
         // it on a server, then `NoRoom` is due to other members, and the server can still take this node's builds.
         let has_server_space =

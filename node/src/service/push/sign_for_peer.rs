@@ -54,7 +54,7 @@ pub(crate) async fn sign_for(
     };
     if let SignReply::Signed(_) = reply {
         // The lookups of distant members do not wait for this node unless it has told them of a push.
-        cluster.member.finder.notices.notify_watchers().await;
+        cluster.member.notices.notify_watchers().await;
     }
     reply
 }

@@ -246,7 +246,7 @@ pub(crate) fn cluster_summary(services: &Services) -> Option<ClusterStatus> {
         admins.insert(known.node);
     }
     // The last background check counted the paths with too few promises; `stuck` says why they get no more copies.
-    let shortage = cluster.member.promises.shortage.missing();
+    let shortage = cluster.member.shortage.missing();
     let mut rights = known.rights.values();
     let stalled = (shortage.paths > 0).then(|| unix_now().saturating_sub(shortage.since));
     Some(ClusterStatus {
@@ -270,7 +270,7 @@ pub(crate) fn cluster_summary(services: &Services) -> Option<ClusterStatus> {
         unrecorded_paths: cluster.member.planner.count_unrecorded_paths(),
         without_copy: lost_paths(&cluster.member),
         // This node is nearly full and cannot hand paths over, because the members with space may only read.
-        handover_lacks_writer: cluster.member.promises.capacity.is_missing_writer(),
+        handover_lacks_writer: cluster.member.capacity.is_missing_writer(),
         copies_stalled_seconds: stalled.unwrap_or(0),
         lasting: is_lasting(&cluster.context),
         admins: admins.len() as u64,

@@ -191,7 +191,7 @@ impl DirectoryApplier {
             ApplyStep::AllPaths => {
                 events.send(ClusterEvent::HoldersChanged);
                 // `retry_due` resends pending announcements.
-                let queue = &self.promises.queue;
+                let queue = &self.context.queue;
                 queue.request_sweep(SweepDepth::Records);
                 if view.is_writable() {
                     self.announcer.retry_due.notify_one();

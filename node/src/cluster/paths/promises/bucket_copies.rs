@@ -35,7 +35,7 @@ pub(crate) struct BucketCopyChecker {
 }
 
 impl BucketCopyChecker {
-    pub(super) fn new(context: ClusterContext) -> Self {
+    pub(crate) fn new(context: ClusterContext) -> Self {
         Self {
             context,
             runtime: Handle::current(),

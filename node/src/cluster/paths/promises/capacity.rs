@@ -43,7 +43,7 @@ pub(crate) struct HandoverRoundResult {
 }
 
 impl CapacityTracker {
-    pub(super) fn new(store: Store) -> Self {
+    pub(crate) fn new(store: Store) -> Self {
         Self {
             store,
             state: Mutex::default(),
