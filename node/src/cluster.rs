@@ -7,7 +7,7 @@
 //! | [`requests`] | lookups and other requests to members |
 //! | [`replica`] | the task that replicates the logs, and this node's membership records |
 //! | [`network`] | the connected members, their addresses, and the messages between them |
-//! | [`context`] | the handles that all of the above share, such as the [`log_writer`] |
+//! | [`context`] | the handles that all of the above share, such as the [`log_writer`] and the [`path_queue`] |
 //! | [`membership`] | certificates, tickets, revocations, and the keys of private caches |
 //!
 //! A module imports only from those below it in this table. [`start`] creates the context and the [`member`], which has
@@ -30,6 +30,7 @@ pub(crate) mod log_writer;
 pub(crate) mod member;
 pub(crate) mod membership;
 pub(crate) mod network;
+pub(crate) mod path_queue;
 pub(crate) mod paths;
 pub(crate) mod provenance;
 pub(crate) mod replica;

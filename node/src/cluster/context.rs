@@ -19,7 +19,7 @@ use crate::cluster::exchange::ChunkExchange;
 use crate::cluster::log_writer::LogWriter;
 use crate::cluster::membership::members::{MembershipState, now};
 use crate::cluster::membership::reader_keys::PrivateCacheKeys;
-use crate::cluster::paths::queue::PathQueue;
+use crate::cluster::path_queue::PathQueue;
 use crate::cluster::tasks::ClusterTasks;
 use crate::directory::events::ClusterEvents;
 use crate::directory::view::{DirectoryView, PathKey};
