@@ -7,7 +7,7 @@ use parking_lot::Mutex;
 use crate::api::bucket::BucketGcReply;
 use crate::api::failure::Failure;
 use crate::api::{BucketGcStatus, GcFailure, GcReply, GcRun, GcStatus};
-use crate::cluster::paths::retention::uses::ExpireError;
+use crate::cluster::replica::change_error::LogChangeError;
 use crate::sys::clock::unix_now;
 use crate::sys::log::chain;
 
@@ -16,7 +16,7 @@ use crate::sys::log::chain;
 pub(crate) struct GcHistory(Mutex<GcStatus>);
 
 impl GcHistory {
-    pub(super) fn record_store_run(&self, outcome: Result<&GcReply, &ExpireError>) {
+    pub(super) fn record_store_run(&self, outcome: Result<&GcReply, &LogChangeError>) {
         let GcStatus { last, failed, .. } = &mut *self.0.lock();
         record(last, failed, outcome.cloned().map_err(|error| chain(error)));
     }

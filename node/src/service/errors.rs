@@ -12,7 +12,6 @@ use crate::caches::publish_error::PublishError;
 use crate::cluster::files::ClusterFileError;
 use crate::cluster::log_writer::CommitError;
 use crate::cluster::membership::members::MemberAdminError;
-use crate::cluster::paths::retention::uses::ExpireError;
 use crate::cluster::replica::change_error::LogChangeError;
 use crate::service::cluster::Cluster;
 use crate::service::state::push_sessions::SessionError;
@@ -76,16 +75,6 @@ impl From<MemberAdminError> for Failure {
             | MemberAdminError::Ticket(_)
             | MemberAdminError::OtherKey => Self::bad_request(error),
             MemberAdminError::File(_) => Self::internal(error),
-        }
-    }
-}
-
-impl From<ExpireError> for Failure {
-    fn from(error: ExpireError) -> Self {
-        match error {
-            ExpireError::Store(error) => error.into(),
-            ExpireError::Share(error) => error.into(),
-            ExpireError::Log(_) => Self::internal(error),
         }
     }
 }

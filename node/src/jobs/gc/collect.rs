@@ -11,8 +11,8 @@ use tokio::time::timeout_at;
 use crate::api::GcReply;
 use crate::api::report::gc_reply;
 use crate::cluster::context::ClusterContext;
-use crate::cluster::paths::retention::uses::{ExpireError, HOUR};
-use crate::cluster::replica::change_error::log_failure;
+use crate::cluster::paths::retention::uses::HOUR;
+use crate::cluster::replica::change_error::{LogChangeError, log_failure};
 use crate::directory::events::ClusterEvent;
 use crate::jobs::attach::detach_evicted;
 use crate::jobs::context::JobContext;
@@ -33,7 +33,7 @@ pub(crate) async fn run_collection(
     jobs: &Arc<JobContext>,
     options: CollectionOptions,
     by_turn: bool,
-) -> Result<(GcReply, ExpiredPathSet), ExpireError> {
+) -> Result<(GcReply, ExpiredPathSet), LogChangeError> {
     let started = Instant::now();
     let dry_run = options.dry_run;
     let outcome = run_steps(jobs, options, ExpireOptions { dry_run, by_turn }).await;
@@ -70,7 +70,7 @@ async fn run_steps(
     jobs: &Arc<JobContext>,
     options: CollectionOptions,
     expiry: ExpireOptions,
-) -> Result<(ExpiryReport, CollectReport), ExpireError> {
+) -> Result<(ExpiryReport, CollectReport), LogChangeError> {
     let ahead = if let Some(member) = jobs.cluster.get()
         && needs_clock_check(&jobs.local)
     {
@@ -153,13 +153,13 @@ impl StoreCollector {
 }
 
 impl Worker for StoreCollector {
-    type Error = ExpireError;
+    type Error = LogChangeError;
 
     fn name(&self) -> &'static str {
         "collector"
     }
 
-    async fn step(&mut self) -> Result<Duration, ExpireError> {
+    async fn step(&mut self) -> Result<Duration, LogChangeError> {
         let excess = || self.jobs.local.store.bytes_above(CapThreshold::Collection);
         if Instant::now() >= self.due || excess() > self.excess_after_run {
             let begun = Instant::now();
@@ -197,13 +197,13 @@ pub(crate) struct PathUseAnnouncer {
 }
 
 impl Worker for PathUseAnnouncer {
-    type Error = ExpireError;
+    type Error = LogChangeError;
 
     fn name(&self) -> &'static str {
         "announcer of uses"
     }
 
-    async fn step(&mut self) -> Result<Duration, ExpireError> {
+    async fn step(&mut self) -> Result<Duration, LogChangeError> {
         let Some(member) = self.jobs.cluster.get() else {
             return Ok(HOUR);
         };

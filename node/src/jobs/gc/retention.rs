@@ -34,7 +34,8 @@ use crate::caches::{Cache, SharedCache};
 use crate::cluster::context::ClusterContext;
 use crate::cluster::deletion::{DeletionBlocked, may_delete};
 use crate::cluster::member::Member;
-use crate::cluster::paths::retention::uses::{ExpireError, HOUR, touch_interval};
+use crate::cluster::paths::retention::uses::{HOUR, touch_interval};
+use crate::cluster::replica::change_error::LogChangeError;
 use crate::jobs::context::JobContext;
 use crate::local_node::{LocalNode, retention_period};
 use crate::sys::clock::unix_now;
@@ -46,7 +47,7 @@ pub(crate) fn expire(
     jobs: &JobContext,
     options: ExpireOptions,
     ahead: Option<Duration>,
-) -> Result<ExpiryReport, ExpireError> {
+) -> Result<ExpiryReport, LogChangeError> {
     let store = &jobs.local.store;
     let mut expired = ExpiryReport::default();
     for cache in jobs.local.caches.snapshot().values() {
@@ -61,11 +62,15 @@ pub(crate) fn expire(
             (None, _) => {
                 let before = store.time_before(period);
                 let protection = cache.settings.scope();
-                CacheExpiryOutcome::expired(if options.dry_run {
+                let unused = if options.dry_run {
                     store.unused_since(&cache.name, before, protection)?
                 } else {
                     store.expire(&cache.name, before, protection)?
-                })
+                };
+                CacheExpiryOutcome {
+                    unused,
+                    blocked: None,
+                }
             }
         };
         let UnusedPaths { paths, later } = outcome.unused;
@@ -176,13 +181,6 @@ struct CacheExpiryOutcome {
 }
 
 impl CacheExpiryOutcome {
-    fn expired(unused: UnusedPaths) -> Self {
-        Self {
-            unused,
-            blocked: None,
-        }
-    }
-
     fn blocked(why: impl ToString) -> Self {
         Self {
             unused: UnusedPaths::default(),
@@ -197,7 +195,7 @@ pub(crate) struct UseAnnounceSchedule(BTreeMap<CacheName, (Duration, Instant)>);
 
 impl UseAnnounceSchedule {
     /// Publishes the periods and uses that are due, and returns how long to sleep. Blocks.
-    pub(crate) fn announce_uses(&mut self, member: &Member) -> Result<Duration, ExpireError> {
+    pub(crate) fn announce_uses(&mut self, member: &Member) -> Result<Duration, LogChangeError> {
         let local = &member.context.local;
         member.applier.announce_periods()?;
         let announced_at = |cache: &Cache, period: Duration| {
@@ -227,7 +225,7 @@ fn expire_shared(
     period: Duration,
     options: ExpireOptions,
     ahead: Option<Duration>,
-) -> Result<CacheExpiryOutcome, ExpireError> {
+) -> Result<CacheExpiryOutcome, LogChangeError> {
     let Member {
         context, retention, ..
     } = member;
@@ -248,7 +246,7 @@ fn expire_shared(
     };
     match unused {
         Ok(unused) => Ok(CacheExpiryOutcome { unused, blocked }),
-        Err(ExpireError::Log(error)) => {
+        Err(LogChangeError::Log(error)) => {
             tracing::warn!(%error, "nothing expires while a log cannot be read");
             Ok(CacheExpiryOutcome::blocked(UNREADABLE_LOG))
         }

@@ -8,7 +8,6 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::log_writer::HasLogWriter;
 use crate::cluster::member::Member;
-use crate::cluster::paths::retention::uses::ExpireError;
 use crate::cluster::replica::change_error::LogChangeError;
 use crate::sys::worker::{UNTIL_WOKEN, Worker};
 
@@ -85,13 +84,13 @@ impl Worker for OutboxAnnouncer {
 pub(super) struct UnstoredPathUseAnnouncer(pub(super) Arc<Member>);
 
 impl Worker for UnstoredPathUseAnnouncer {
-    type Error = ExpireError;
+    type Error = LogChangeError;
 
     fn name(&self) -> &'static str {
         "announcer of reads"
     }
 
-    async fn step(&mut self) -> Result<Duration, ExpireError> {
+    async fn step(&mut self) -> Result<Duration, LogChangeError> {
         sleep(READS_DEBOUNCE).await;
         let announce = |member: &Member| member.retention.announce_unstored_uses();
         self.0.blocking(announce).await?;

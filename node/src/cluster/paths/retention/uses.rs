@@ -4,11 +4,9 @@
 use std::collections::{BTreeMap, HashSet};
 use std::time::{Duration, Instant};
 
-use attic_p2p::log::LogError;
 use attic_p2p::record::{PathTag, Record, RemovalReason, TouchRecord};
 use attic_store::liveness::UnusedPaths;
 use attic_store::{CacheName, StoreError, StorePathHash};
-use thiserror::Error;
 
 use crate::caches::rows::{for_each_page, for_each_row};
 use crate::caches::{Cache, SharedCache};
@@ -27,11 +25,14 @@ impl PathRetention {
         cache: &SharedCache,
         before: u64,
         dry_run: bool,
-    ) -> Result<UnusedPaths, ExpireError> {
+    ) -> Result<UnusedPaths, LogChangeError> {
         // The lock blocks local pinning. Another node that pins concurrently re-announces the removed paths.
         let _guard = self.expiry_lock.lock();
         // Old rows are left out: they protect nothing, and only paths with a record can expire.
-        let uses = self.context.contents(cache).uses::<ExpireError>(before)?;
+        let uses = self
+            .context
+            .contents(cache)
+            .uses::<LogChangeError>(before)?;
         let pins = self.context.view.pins(cache.id);
         let pins = pins.iter().map(|(_, pin)| *pin.path.hash());
         // The cache's scope says whether a use also protects the paths that the used one references.
@@ -57,7 +58,7 @@ impl PathRetention {
             let reason = RemovalReason::Expired;
             commit.add(self.announcer.remove_records(&record_ids, reason));
         }
-        commit.wait().map_err(LogChangeError::from)?;
+        commit.wait()?;
         Ok(UnusedPaths {
             paths: expired,
             ..unused
@@ -71,15 +72,15 @@ impl PathRetention {
     pub(crate) fn announce_touches(
         &self,
         is_due: impl Fn(&Cache, Duration) -> bool,
-    ) -> Result<(), ExpireError> {
+    ) -> Result<(), LogChangeError> {
         let local = &self.context.local;
         for cache in local.caches.shared() {
             if let Some(period) =
                 retention_period(local, &cache).filter(|period| is_due(&cache, *period))
             {
-                let caches = &local.caches;
-                let seen = caches.record_period(&cache.name, period.as_secs(), unix_now());
-                seen.map_err(LogChangeError::Cache)?;
+                local
+                    .caches
+                    .record_period(&cache.name, period.as_secs(), unix_now())?;
                 for_each_page(&local.store, &cache, |page| {
                     let mut uses = Vec::new();
                     for row in page {
@@ -95,7 +96,7 @@ impl PathRetention {
 
     /// Announces the uses of paths that are not stored. It waits for the log, because the log is the only source from
     /// which an expiry on this node learns of them.
-    pub(crate) fn announce_unstored_uses(&self) -> Result<(), ExpireError> {
+    pub(crate) fn announce_unstored_uses(&self) -> Result<(), LogChangeError> {
         let pending = self.unstored_uses.lock().clone();
         let mut commit = PendingCommit::default();
         for cache in self.context.local.caches.shared() {
@@ -121,7 +122,7 @@ impl PathRetention {
         cache: &SharedCache,
         period: Duration,
         uses: Vec<(StorePathHash, u64)>,
-    ) -> Result<PendingCommit, ExpireError> {
+    ) -> Result<PendingCommit, LogChangeError> {
         let gap = touch_interval(period).as_secs();
         let now = unix_now();
         let ClusterContext { view, log, .. } = &self.context;
@@ -257,16 +258,6 @@ impl PathRetention {
 /// at most half the period.
 pub(crate) fn touch_interval(period: Duration) -> Duration {
     (period / 8).clamp(HOUR, 24 * HOUR).min(period / 2)
-}
-
-#[derive(Debug, Error)]
-pub(crate) enum ExpireError {
-    #[error(transparent)]
-    Store(#[from] StoreError),
-    #[error(transparent)]
-    Log(#[from] LogError),
-    #[error(transparent)]
-    Share(#[from] LogChangeError),
 }
 
 pub(crate) const HOUR: Duration = Duration::from_secs(60 * 60);
