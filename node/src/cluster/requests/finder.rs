@@ -36,6 +36,7 @@ use crate::sys::task::{blocking, spawn};
 
 /// Looks up paths and their holders for the download sources in `fetch/source/`. It returns a peer's record only if a
 /// key of the cache has signed it, and hides paths that were just removed on this node.
+#[derive(Clone)]
 pub(crate) struct PathFinder {
     context: ClusterContext,
     /// Delays misses just after startup, until this node has contacted the other members.
@@ -360,13 +361,7 @@ impl PathFinder {
             done: Some(done),
         });
         if !std::mem::replace(&mut state.is_sending, true) {
-            let sender = QuerySender {
-                context: self.context.clone(),
-                state: Arc::clone(&self.state),
-                notices: Arc::clone(&self.notices),
-                late_after: self.context.lookup_deadline() / 2,
-            };
-            spawn(sender.send_all());
+            spawn(self.clone().send_all());
         }
         Some(result)
     }
@@ -383,16 +378,8 @@ struct PathQuery {
     done: Option<watch::Sender<Option<Arc<PathRecord>>>>,
 }
 
-/// The task that batches the unsent queries, sends them to the peers, and processes the replies.
-#[derive(Clone)]
-struct QuerySender {
-    context: ClusterContext,
-    state: Arc<Mutex<FinderState>>,
-    notices: Arc<PushNotices>,
-    late_after: Duration,
-}
-
-impl QuerySender {
+// The task that batches the unsent queries, sends them to the peers, and processes the replies.
+impl PathFinder {
     /// A request costs far more than one more path in it. So the queries that arrive while a request is in flight share
     /// the next request.
     async fn send_all(self) {
@@ -427,7 +414,8 @@ impl QuerySender {
                 (node, context.call_prompt(node, request, None).await)
             })
             .collect();
-        let mut timer = pin!(sleep(self.late_after));
+        let late_after = context.lookup_deadline() / 2;
+        let mut timer = pin!(sleep(late_after));
         let mut is_late = false;
         loop {
             let awaited = self.resolve_misses(&mut batch, &quiet);
@@ -444,7 +432,7 @@ impl QuerySender {
                 () = &mut timer, if !is_late => {
                     is_late = true;
                     for node in awaited {
-                        context.network.link(node).record_late_lookup(self.late_after);
+                        context.network.link(node).record_late_lookup(late_after);
                     }
                 }
             }
@@ -509,7 +497,7 @@ fn assign_peers(context: &ClusterContext, mut batch: Vec<PathQuery>) -> Vec<Path
 }
 
 impl FinderState {
-    /// Takes the oldest unsent queries of one cache. After `None`, the [`QuerySender`] must stop.
+    /// Takes the oldest unsent queries of one cache. After `None`, `send_all` must stop.
     fn next_batch(&mut self) -> Option<(CacheId, Vec<PathQuery>)> {
         self.is_sending = !self.unsent.is_empty();
         let (cache, _) = self.unsent.first()?.key;
