@@ -16,7 +16,7 @@ use tokio::sync::Semaphore;
 
 use crate::caches::SharedCache;
 use crate::cluster::context::ClusterContext;
-use crate::cluster::log_writer::{HasLogWriter, LogWriter, PendingCommit};
+use crate::cluster::log_writer::{HasLogWriter, PendingCommit};
 use crate::cluster::member::Member;
 use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::network::query::KeepAttachmentsRequest;
@@ -62,7 +62,7 @@ impl AttachmentCopier {
 
     /// Announces the stored attachments of these paths, and returns the paths for which that has failed.
     pub(super) async fn announce(
-        self: &Arc<Self>,
+        &self,
         id: CacheId,
         hashes: Vec<StorePathHash>,
     ) -> Vec<StorePathHash> {
@@ -96,8 +96,8 @@ impl AttachmentCopier {
         self.member.context.tasks.spawn(async move {
             let _permit = copier.planned_fetches.acquire().await;
             if let Some(cache) = copier.member.context.local.caches.find_shared(&path.0) {
-                let sources = copier.blocking(move |copier| copier.sources(path)).await;
-                copier.fetch(&cache, records, &sources).await;
+                let nodes = copier.member.blocking(move |member| sources(member, path));
+                copier.fetch(&cache, records, &nodes.await).await;
             }
             copier.planned.lock().remove(&path);
         });
@@ -107,7 +107,7 @@ impl AttachmentCopier {
     /// Deletes the attachments that other members confirm having. Returns the paths whose attachments are still
     /// being fetched. The next periodic scan of all paths retries those that no member accepts.
     pub(super) async fn hand_over_and_delete(
-        self: &Arc<Self>,
+        &self,
         id: CacheId,
         mut hashes: Vec<StorePathHash>,
     ) -> Result<Vec<StorePathHash>, LogChangeError> {
@@ -115,34 +115,17 @@ impl AttachmentCopier {
         let untaken = self.hand_over(&paths, SearchGoal::Evict).await?;
         hashes.retain(|hash| untaken.iter().all(|item| item.path != (id, *hash)));
         if let Some(cache) = self.member.context.local.caches.find_shared(&id) {
-            self.blocking(move |copier| {
-                copier
-                    .member
-                    .context
-                    .local
-                    .store
-                    .detach(&cache.name, &hashes)
-            })
-            .await?;
+            let detach =
+                move |member: &Member| member.context.local.store.detach(&cache.name, &hashes);
+            self.member.blocking(detach).await?;
         }
         let in_transfer = untaken.iter().filter(|item| item.is_in_transfer);
         Ok(in_transfer.map(|item| item.path.1).collect())
     }
 
-    /// Returns the connected members that may read a path's cache. The authors of the path's records come first,
-    /// because they have pushed it.
-    fn sources(&self, path: PathKey) -> Vec<NodeId> {
-        let (id, hash) = path;
-        let dots = self.member.context.view.dots(id, &hash);
-        let mut nodes = self.member.context.connected();
-        self.member.context.view.retain_readers(&mut nodes, id);
-        nodes.sort_by_key(|node| dots.iter().all(|dot| dot.node != *node));
-        nodes
-    }
-
     /// Fetches one attachment for each key, which may have several `records`. Returns whether all were stored.
     async fn fetch(
-        self: &Arc<Self>,
+        &self,
         cache: &SharedCache,
         mut records: Vec<Attachment>,
         sources: &[NodeId],
@@ -166,8 +149,8 @@ impl AttachmentCopier {
                     continue;
                 };
                 let cache = cache.clone();
-                let stored = self.blocking(move |copier| copier.store(&cache, record, &bytes));
-                if !stored.await {
+                let store = move |member: &Member| store_attachment(member, &cache, record, &bytes);
+                if !self.member.blocking(store).await {
                     return false;
                 }
                 records.retain(|record| record.key != key);
@@ -176,25 +159,16 @@ impl AttachmentCopier {
         records.is_empty()
     }
 
-    fn store(&self, cache: &SharedCache, record: Attachment, bytes: &[u8]) -> bool {
-        let store = &self.member.context.local.store;
-        let stored = cache.lifecycle.while_alive(|| {
-            // The key is attached to its path first, or the bytes would look like a client's upload.
-            store.attach(&cache.name, &[(record.path, record.key.clone())])?;
-            store.put_blob(&cache.name, &record.key, bytes)
-        });
-        stored.and_then(log_failure).is_some()
-    }
-
     /// Requests that other members keep these paths' attachments, and returns those that none has confirmed. Each
     /// attachment gets a search, which tries members in turn until one has it.
     pub(crate) async fn hand_over(
-        self: &Arc<Self>,
+        &self,
         paths: &[PathKey],
         reason: SearchGoal,
     ) -> Result<Vec<UntransferredAttachment>, LogChangeError> {
         let paths = paths.to_vec();
-        let offer = self.blocking(move |copier| copier.offer(&paths)).await?;
+        let listed = self.member.blocking(move |member| offer(member, &paths));
+        let offer = listed.await?;
         let mut untaken = offer.untaken;
         for (id, offered) in offer.by_cache {
             for batch in offered.chunks(OFFERED_PER_REQUEST) {
@@ -221,39 +195,6 @@ impl AttachmentCopier {
             }
         }
         Ok(untaken)
-    }
-
-    /// Announces and lists the attachments of the paths that the cluster still has. Their signatures are not verified.
-    fn offer(&self, paths: &[PathKey]) -> Result<AttachmentOffer, LogChangeError> {
-        let ClusterContext { local, view, .. } = &self.member.context;
-        let mut live = Vec::new();
-        let mut commit = PendingCommit::default();
-        for (id, hash) in paths {
-            if let Some(cache) = local.caches.find_shared(id)
-                && let Some(record) = view.unverified_path(*id, hash)
-            {
-                commit.add(self.member.attachments.announce(&cache, hash)?);
-                live.push((cache, PathVersion::of(&record.info)));
-            }
-        }
-        log_failure(commit.wait());
-        let mut offer = AttachmentOffer::default();
-        for (cache, version) in live {
-            let announced = self.member.attachments.announced(&cache, &version.hash)?;
-            for blob in local.store.attachments(&cache.name, &version.hash)? {
-                if announced.iter().any(|record| record.key == blob.key) {
-                    let of_cache = offer.by_cache.entry(cache.id).or_default();
-                    of_cache.push((version, blob.key));
-                } else {
-                    offer.untaken.push(UntransferredAttachment {
-                        path: (cache.id, version.hash),
-                        key: blob.key,
-                        is_in_transfer: false,
-                    });
-                }
-            }
-        }
-        Ok(offer)
     }
 
     async fn request_takeover(
@@ -336,10 +277,63 @@ impl AttachmentCopier {
     }
 }
 
-impl HasLogWriter for AttachmentCopier {
-    fn writer(&self) -> &LogWriter {
-        &self.member.context.log
+/// Returns the connected members that may read a path's cache. The authors of the path's records come first,
+/// because they have pushed it.
+fn sources(member: &Member, path: PathKey) -> Vec<NodeId> {
+    let (id, hash) = path;
+    let dots = member.context.view.dots(id, &hash);
+    let mut nodes = member.context.connected();
+    member.context.view.retain_readers(&mut nodes, id);
+    nodes.sort_by_key(|node| dots.iter().all(|dot| dot.node != *node));
+    nodes
+}
+
+fn store_attachment(
+    member: &Member,
+    cache: &SharedCache,
+    record: Attachment,
+    bytes: &[u8],
+) -> bool {
+    let store = &member.context.local.store;
+    let stored = cache.lifecycle.while_alive(|| {
+        // The key is attached to its path first, or the bytes would look like a client's upload.
+        store.attach(&cache.name, &[(record.path, record.key.clone())])?;
+        store.put_blob(&cache.name, &record.key, bytes)
+    });
+    stored.and_then(log_failure).is_some()
+}
+
+/// Announces and lists the attachments of the paths that the cluster still has. Their signatures are not verified.
+fn offer(member: &Member, paths: &[PathKey]) -> Result<AttachmentOffer, LogChangeError> {
+    let ClusterContext { local, view, .. } = &member.context;
+    let mut live = Vec::new();
+    let mut commit = PendingCommit::default();
+    for (id, hash) in paths {
+        if let Some(cache) = local.caches.find_shared(id)
+            && let Some(record) = view.unverified_path(*id, hash)
+        {
+            commit.add(member.attachments.announce(&cache, hash)?);
+            live.push((cache, PathVersion::of(&record.info)));
+        }
     }
+    log_failure(commit.wait());
+    let mut offer = AttachmentOffer::default();
+    for (cache, version) in live {
+        let announced = member.attachments.announced(&cache, &version.hash)?;
+        for blob in local.store.attachments(&cache.name, &version.hash)? {
+            if announced.iter().any(|record| record.key == blob.key) {
+                let of_cache = offer.by_cache.entry(cache.id).or_default();
+                of_cache.push((version, blob.key));
+            } else {
+                offer.untaken.push(UntransferredAttachment {
+                    path: (cache.id, version.hash),
+                    key: blob.key,
+                    is_in_transfer: false,
+                });
+            }
+        }
+    }
+    Ok(offer)
 }
 
 /// The attachments to offer to other members, each as its path and key.

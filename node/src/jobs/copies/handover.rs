@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_p2p::copies::{KeepReply, PromiseSearch, SearchGoal};
+use attic_p2p::copies::{KeepReply, SearchGoal};
 use attic_p2p::ids::CacheId;
 use attic_store::{CapThreshold, CollectionOptions, Store, StoreError, StorePathHash};
 
@@ -58,19 +58,13 @@ impl HandoverJob {
             }
             for (id, mut paths) in batch {
                 round.freed_bytes += evict_durable(&self.member, id, &mut paths).await;
-                paths.retain(|path| path.reason == ProtectionReason::Promised);
+                paths.retain(|path| path.is_promised);
                 let lens: BTreeMap<PathVersion, u64> =
                     paths.iter().map(|path| (path.version, path.len)).collect();
                 let versions = lens.keys().copied().collect();
-                let searched = hand_over_batch(
-                    &self.member,
-                    &self.responder,
-                    id,
-                    versions,
-                    SearchGoal::Evict,
-                )
-                .await;
-                for (version, search) in searched {
+                let requester =
+                    PromiseRequester::new(&self.member, &self.responder, id, SearchGoal::Evict);
+                for (version, search) in requester.hand_over(versions).await {
                     if search.successor_of_handover().is_some() {
                         round.freed_bytes += lens[&version];
                     } else if search.has(KeepReply::Working) {
@@ -137,14 +131,8 @@ struct ProtectedPath {
     /// The path, and which of its NARs is stored.
     version: PathVersion,
     len: u64,
-    reason: ProtectionReason,
-}
-
-#[derive(PartialEq)]
-enum ProtectionReason {
-    Promised,
-    /// This node has no promise to hand over, but may have the last copy, so it evicts only if the bucket has the path.
-    MayBeLastCopy,
+    /// Without a promise to hand over, this may be the last copy, so it is evicted only if the bucket has the path.
+    is_promised: bool,
 }
 
 /// Returns the bytes to free and the paths to choose from, least recently used first, or `None` if nothing is due.
@@ -176,11 +164,7 @@ fn find_handover_candidates(
                 cache: cache.id,
                 version: PathVersion::of(&row.info),
                 len: store.nar(&nar)?.map_or(0, |nar| nar.file_size),
-                reason: if member.promises.is_promised(cache.id, &row) {
-                    ProtectionReason::Promised
-                } else {
-                    ProtectionReason::MayBeLastCopy
-                },
+                is_promised: member.promises.is_promised(cache.id, &row),
             });
         }
     }
@@ -200,34 +184,6 @@ async fn evict_durable(member: &Arc<Member>, id: CacheId, paths: &mut Vec<Protec
     let hashes: Vec<StorePathHash> = confirmed.into_iter().collect();
     let evicted = member.blocking(move |member| member.planner.evict(id, &hashes));
     log_failure(evicted.await).map_or(0, |()| len)
-}
-
-/// Requests that members keep `versions`, and withdraws this node's promise for each that finds a successor.
-/// Returns the members' replies for each version, except for those that were already being handed over.
-pub(super) async fn hand_over_batch(
-    member: &Arc<Member>,
-    responder: &Arc<PromiseResponder>,
-    id: CacheId,
-    versions: Vec<PathVersion>,
-    goal: SearchGoal,
-) -> Vec<(PathVersion, PromiseSearch)> {
-    let Some(cache) = member.context.local.caches.find_shared(&id) else {
-        return Vec::new();
-    };
-    // Until `end_handover`, this node tells nobody that it keeps these paths, so two full members cannot both let go.
-    let versions = member.promises.begin_handover(id, versions);
-    let requester = PromiseRequester::new(member, responder, id, goal);
-    let searches = requester.search(&versions).await;
-    let searched: Vec<(PathVersion, PromiseSearch)> = versions.into_iter().zip(searches).collect();
-    let successors: Vec<_> = searched
-        .iter()
-        .map(|(version, search)| (*version, search.successor_of_handover()))
-        .collect();
-    let withdrawn =
-        member.blocking(move |member| member.promises.end_handover(&cache, &successors));
-    let logged = withdrawn.await;
-    log_failure(logged.await);
-    searched
 }
 
 /// Collects garbage if the store is above its cap. After the cap was lowered, it can shrink only through handovers.

@@ -114,7 +114,7 @@ pub(crate) async fn hand_over_all(
 
 /// Hands over these paths' build logs and realisations until the [`ProgressTimeout`]. Returns the names of the rest.
 pub(crate) async fn hand_over_attachments(
-    copier: &Arc<AttachmentCopier>,
+    copier: &AttachmentCopier,
     mut paths: Vec<PathKey>,
     exchange: &ChunkExchange,
 ) -> Result<BTreeSet<String>, LogChangeError> {
@@ -174,8 +174,9 @@ fn only_in_bucket(member: &Member) -> TransfersByCache {
         let copies = SoleCopyFinder::new(context, cache);
         let view = &context.view;
         for hash in view.hashes(id) {
+            let is_kept = || copies.members.is_kept_by_another(&view.directory(), hash);
             if view.may_be_durable(id, hash)
-                && !copies.members.is_kept_by_another(&view.directory(), hash)
+                && !is_kept()
                 && copies.stored_info(&hash).is_none()
                 && let Some(record) = view.path(id, &hash)
                 && !copies.is_upstream(&record.info)
@@ -193,12 +194,9 @@ fn only_in_bucket(member: &Member) -> TransfersByCache {
 /// Lists the stored paths that this node must keep, or that no connected member has promised. It also counts the
 /// promised paths that no member can take over, because their record is missing although nobody has removed them.
 fn list_transfers(member: &Member) -> Result<(TransfersByCache, u64), StoreError> {
-    let Member {
-        context,
-        promises,
-        announcer,
-        ..
-    } = member;
+    let context = &member.context;
+    let promises = &member.promises;
+    let announcer = &member.announcer;
     let connected = context.connected();
     let mut transfers = TransfersByCache::new();
     let mut lost_records = 0;

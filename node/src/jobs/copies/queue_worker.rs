@@ -19,7 +19,6 @@ use crate::cluster::replica::change_error::{LogChangeError, log_failure};
 use crate::directory::events::{ClusterEvent, EventSubscription};
 use crate::directory::view::PathKey;
 use crate::jobs::copies::attachments::AttachmentCopier;
-use crate::jobs::copies::handover::hand_over_batch;
 use crate::jobs::copies::requester::PromiseRequester;
 use crate::jobs::copies::responder::PromiseResponder;
 use crate::sys::worker::{CpuShare, UNTIL_WOKEN, Worker};
@@ -210,15 +209,8 @@ impl PathQueueWorker {
             .map(|version| (version.hash, &SOON))
             .collect();
         let mut taken = Vec::new();
-        let searched = hand_over_batch(
-            &self.member,
-            &self.responder,
-            id,
-            versions,
-            SearchGoal::Yield,
-        )
-        .await;
-        for (version, search) in searched {
+        let requester = PromiseRequester::new(&self.member, &self.responder, id, SearchGoal::Yield);
+        for (version, search) in requester.hand_over(versions).await {
             if search.successor_of_handover().is_some() {
                 taken.push(version.hash);
             } else if search.has(KeepReply::Working) {

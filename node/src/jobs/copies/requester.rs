@@ -17,6 +17,7 @@ use crate::cluster::log_writer::HasLogWriter;
 use crate::cluster::member::Member;
 use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::network::query::KeepPathsRequest;
+use crate::cluster::replica::change_error::log_failure;
 use crate::jobs::copies::responder::PromiseResponder;
 use crate::sys::task::blocking;
 
@@ -53,6 +54,31 @@ impl PromiseRequester {
             self.request_promises(node, versions)
         })
         .await
+    }
+
+    /// Requests that members keep `versions`, and withdraws this node's promise for each that finds a successor.
+    /// Returns the members' replies for each version, except for those that were already being handed over.
+    pub(super) async fn hand_over(
+        &self,
+        versions: Vec<PathVersion>,
+    ) -> Vec<(PathVersion, PromiseSearch)> {
+        let member = &self.member;
+        let Some(cache) = member.context.local.caches.find_shared(&self.cache) else {
+            return Vec::new();
+        };
+        // Until `end_handover`, this node promises these paths to nobody, so two full members cannot both let go.
+        let versions = member.promises.begin_handover(self.cache, versions);
+        let searches = self.search(&versions).await;
+        let searched: Vec<_> = versions.into_iter().zip(searches).collect();
+        let successors: Vec<_> = searched
+            .iter()
+            .map(|(version, search)| (*version, search.successor_of_handover()))
+            .collect();
+        let withdrawn =
+            member.blocking(move |member| member.promises.end_handover(&cache, &successors));
+        let logged = withdrawn.await;
+        log_failure(logged.await);
+        searched
     }
 
     /// Returns one member's reply for each version. A failed request or a malformed reply counts as `Declined`.

@@ -366,14 +366,14 @@ impl PromiseResponder {
         versions: &[PathVersion],
     ) -> Result<(Vec<PathVersion>, LogWriteFuture), StoreError> {
         let (promised, logged) = self.member.promises.promise(cache, versions)?;
-        let view = &self.member.context.view;
+        let context = &self.member.context;
         for version in &promised {
-            if view.directory().has_attachments(cache.id, version.hash) {
-                self.member
-                    .context
-                    .queue
-                    .paths
-                    .add((cache.id, version.hash));
+            if context
+                .view
+                .directory()
+                .has_attachments(cache.id, version.hash)
+            {
+                context.queue.paths.add((cache.id, version.hash));
             }
         }
         Ok((promised, logged))

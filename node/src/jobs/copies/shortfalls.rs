@@ -121,7 +121,7 @@ struct FoundShortfall {
 
 #[derive(PartialEq)]
 enum CopyLocation {
-    /// Another member has promised it, or has it and runs a release that logs no promises.
+    /// Another member has promised it.
     OnAnotherMember,
     /// No other member keeps it, and it was pushed to this node.
     SolePush,
