@@ -200,7 +200,9 @@ impl<'a> CacheContents<'a> {
         self.store
             .retain_unreferenced(&self.cache.name, &mut unreferenced, paths)?;
         if let Some((id, view)) = &self.shared {
-            view.retain_unreferenced(*id, &mut unreferenced, paths)?;
+            view.read(|directory, log| {
+                directory.retain_unreferenced(log, *id, &mut unreferenced, paths)
+            })?;
         }
         Ok(paths - &unreferenced)
     }

@@ -398,7 +398,8 @@ impl PathAnnouncer {
         if self.pending.read().added_at(cache, hash).is_none() {
             return;
         }
-        let logged_at = self.context.view.announced_at(cache, hash);
+        let view = &self.context.view;
+        let logged_at = view.directory().announced_at(view.me, cache, *hash);
         // The check and the change share one lock, because a push may add the path again at any time.
         let outbox = self.outbox.lock();
         let added_at = outbox.read().added_at(cache, hash);

@@ -25,8 +25,9 @@ impl DirectoryView {
     /// Returns the other keepers, without those that say that they have no bucket.
     pub(crate) fn other_keepers_with_bucket(&self) -> Vec<NodeId> {
         let mut keepers = self.keepers();
+        let directory = self.directory();
         keepers.retain(|node| {
-            *node != self.me && !self.has_ability(*node, MemberAbilities::NO_BUCKET)
+            *node != self.me && !directory.has_ability(*node, MemberAbilities::NO_BUCKET)
         });
         keepers
     }
@@ -80,11 +81,6 @@ impl DirectoryView {
     /// Returns whether a node currently has the task of writing the bucket.
     pub(crate) fn acts_as_keeper(&self, node: NodeId) -> bool {
         self.directory().is_active_keeper(node)
-    }
-
-    /// Returns whether a node is or was a keeper and is not revoked, so that what it wrote to the bucket is trusted.
-    pub(crate) fn is_keeper(&self, node: NodeId) -> bool {
-        self.directory().is_keeper(node)
     }
 
     /// Returns whether the bucket has a path: a keeper has said so, and this node has no reason to doubt it. This is
@@ -179,25 +175,16 @@ impl DirectoryView {
             .filter(|(cache, hash)| self.is_missing_in_bucket(*cache, *hash))
     }
 
-    /// Lists up to `limit` paths of a cache that have a non-durable record, ordered by hash part.
-    pub(crate) fn not_durable_page(
-        &self,
-        cache: CacheId,
-        after: Option<StorePathHash>,
-        limit: usize,
-    ) -> Vec<(StorePathHash, Vec<RecordId>)> {
-        self.directory().non_durable_paths(cache, after, limit)
-    }
-
     /// Visits all paths that have non-durable records, with those records. This scans the entire directory.
     pub(crate) fn for_each_not_durable(&self, mut visit: impl FnMut(PathKey, &[RecordId])) {
         for (cache, ..) in self.caches() {
-            let mut page = self.not_durable_page(cache, None, PAGE_LEN);
+            let page_after = |after| self.directory().non_durable_paths(cache, after, PAGE_LEN);
+            let mut page = page_after(None);
             while let Some(&(last, _)) = page.last() {
                 for (hash, dots) in page {
                     visit((cache, hash), &dots);
                 }
-                page = self.not_durable_page(cache, Some(last), PAGE_LEN);
+                page = page_after(Some(last));
             }
         }
     }

@@ -3,7 +3,7 @@
 use attic_p2p::ids::NodeId;
 use attic_p2p::membership::certificate::Certificate;
 use attic_p2p::membership::time::UnixTime;
-use attic_p2p::record::{CopyPolicy, MemberAbilities};
+use attic_p2p::record::CopyPolicy;
 
 use crate::directory::view::DirectoryView;
 use crate::sys::clock::unix_now;
@@ -86,10 +86,6 @@ impl DirectoryView {
     pub(crate) fn is_excluded(&self, node: NodeId) -> bool {
         let directory = self.directory();
         directory.is_revoked(node) || directory.has_forked(node)
-    }
-
-    pub(crate) fn has_ability(&self, node: NodeId, ability: MemberAbilities) -> bool {
-        self.directory().has_ability(node, ability)
     }
 
     /// Returns a member's `copies` setting, which says whose paths it stores copies of.

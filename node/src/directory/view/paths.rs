@@ -1,8 +1,7 @@
 //! Queries the directory about the records that announce paths, and about the holders of their NARs.
 
-use attic_p2p::directory::{PathStatus, PushResponsibility};
+use attic_p2p::directory::PathStatus;
 use attic_p2p::ids::{CacheId, NodeId, RecordId};
-use attic_p2p::log::LogError;
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::{NarTag, PathRecord, Record};
 use attic_p2p::wire::ChunkedNarId;
@@ -105,11 +104,6 @@ impl DirectoryView {
         }
     }
 
-    /// Returns the number of the log segment in which this node last announced a path, even if it was removed since.
-    pub(crate) fn announced_at(&self, cache: CacheId, hash: &StorePathHash) -> Option<u64> {
-        self.directory().announced_at(self.me, cache, *hash)
-    }
-
     /// Compares a stored path with the records and removals. An unreadable log yields `Unverified`, so the path stays.
     pub(crate) fn status(&self, key: PathKey, nar: &NarHash, pushed_at: UnixTime) -> PathStatus {
         let status = self.read(|directory, log| directory.status(log, key, nar, pushed_at));
@@ -120,15 +114,6 @@ impl DirectoryView {
     pub(crate) fn pushers(&self, key: PathKey, nar: &NarHash) -> FirstPushers {
         let pushers = self.read(|directory, log| directory.pushers(log, key, nar));
         ok_or_log(pushers.map(Some)).unwrap_or_default()
-    }
-
-    /// Returns which part a member played in pushing a path, and the latest time at which it may have pushed it.
-    pub(crate) fn involvement(
-        &self,
-        key: PathKey,
-        member: NodeId,
-    ) -> Result<(PushResponsibility, u64), LogError> {
-        self.read(|directory, log| directory.involvement(log, key, member))
     }
 
     /// Returns the time of the latest push among a path's records, including removed ones.

@@ -1,8 +1,6 @@
 //! Queries the directory about the lifetime of paths: their pins, their last use, and their tombstones. A path may have
 //! several records, and a removal lists the ids of all of them.
 
-use std::collections::BTreeSet;
-
 use attic_p2p::directory::{PathRetentionInfo, RenewalOfRemovedPush};
 use attic_p2p::ids::{CacheId, RecordId};
 use attic_p2p::log::LogError;
@@ -95,15 +93,6 @@ impl DirectoryView {
         ok_or_log(self.read(|directory, log| directory.missing_tombstone(log, cache, *hash)))
     }
 
-    /// Returns the records that a removal at `now` must name, and the timestamp for its tombstone.
-    pub(crate) fn records_to_remove(
-        &self,
-        key: PathKey,
-        now: UnixTime,
-    ) -> Result<(BTreeSet<RecordId>, UnixTime), LogError> {
-        self.read(|directory, log| directory.removal_targets(log, key, now))
-    }
-
     /// Returns a path's records that only sign or announce a removed push again, and those that the `quarantine`
     /// command has barred. Only the tombstone hides them, so they must be removed before it expires.
     pub(crate) fn stale_renewals(
@@ -116,16 +105,6 @@ impl DirectoryView {
             tracing::error!(cause = chain(&error), "the directory cannot be read");
             Vec::new()
         })
-    }
-
-    /// Drops from `paths` those that are referenced by an announced path outside `ignored`.
-    pub(crate) fn retain_unreferenced(
-        &self,
-        cache: CacheId,
-        paths: &mut BTreeSet<StorePathHash>,
-        ignored: &BTreeSet<StorePathHash>,
-    ) -> Result<(), LogError> {
-        self.read(|directory, log| directory.retain_unreferenced(log, cache, paths, ignored))
     }
 
     /// Visits each announced path of a cache with its last use, which is its latest reported push or read.

@@ -106,7 +106,8 @@ pub(crate) fn pushes_of(
         ..MemberPushes::default()
     };
     for hash in view.hashes(shared.id) {
-        let (involvement, at) = view.involvement((shared.id, hash), member)?;
+        let (involvement, at) =
+            view.read(|directory, log| directory.involvement(log, (shared.id, hash), member))?;
         // A path that was fetched from a member's Nix store was never pushed. Its time is 0, and it is not skipped.
         if at != 0 && at < since {
             continue;

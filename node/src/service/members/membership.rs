@@ -230,7 +230,8 @@ pub(crate) async fn revoke(services: &Arc<Services>, node: &str) -> Result<Revok
         return Err(Failure::new(ErrorKind::NoSuchPeer, message));
     }
     admins::require_admin(&cluster)?;
-    let has_journal = cluster.context.view.has_bucket() && cluster.context.view.is_keeper(node);
+    let view = &cluster.context.view;
+    let has_journal = view.has_bucket() && view.directory().is_keeper(node);
     if has_journal {
         // The bucket dates entries in whole seconds, and all that exist now must be older than the revocation.
         sleep(Duration::from_millis(1000 - unix_now_millis() % 1000)).await;

@@ -57,7 +57,8 @@ async fn until_signed_again(
             && cluster
                 .context
                 .view
-                .not_durable_page(cache, None, 1)
+                .directory()
+                .non_durable_paths(cache, None, 1)
                 .is_empty()
     })
     .await;
@@ -99,13 +100,9 @@ async fn nothing_is_deleted_while_paths_are_signed_again() {
     let planned = other.collect_as(json!({ "dry_run": true })).await;
     assert_eq!(planned["stops"], json!([]), "{planned}");
     assert_eq!(planned["going"]["count"], 0, "{planned}");
-    let waiting =
-        other
-            .member
-            .cluster()
-            .context
-            .view
-            .not_durable_page(author.cache(), None, paths.len());
+    let cache = author.cache();
+    let view = other.member.cluster().context.view.clone();
+    let waiting = view.directory().non_durable_paths(cache, None, paths.len());
     assert_eq!(waiting.len(), paths.len());
 }
 

@@ -68,7 +68,8 @@ impl PathAnnouncer {
         }
         for hash in hashes {
             // To cover the last push, `at` is that push's time if it is later than `now`. A tombstone has one time.
-            let (records, at) = view.records_to_remove((cache.id, *hash), now)?;
+            let (records, at) =
+                view.read(|directory, log| directory.removal_targets(log, (cache.id, *hash), now))?;
             dots.extend(records);
             by_time.entry(at).or_default().push(*hash);
         }

@@ -194,7 +194,7 @@ impl CollectionRun<'_> {
     ) {
         let view = &self.context.view;
         // A member that is no keeper could journal forged segments, to make this node seem behind and stop collecting.
-        let is_from_keeper = view.is_keeper(entry.keeper);
+        let is_from_keeper = view.directory().is_keeper(entry.keeper);
         // A thief with the bucket's key must not be able to continue a revoked member's log.
         let may_have_revoked = view.was_keeper_at(entry.keeper, written_at);
         for segment in decode(entry.segments) {
