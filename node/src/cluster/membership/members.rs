@@ -281,6 +281,12 @@ impl MembershipState {
         nodes.collect::<BTreeSet<_>>().into_iter().collect()
     }
 
+    /// Returns whether a node is revoked, even if no log has that yet.
+    pub(crate) fn is_revoked(&self, node: NodeId) -> bool {
+        let subject = RevocationSubject::Node(node);
+        self.view().revocations.get(subject).is_some()
+    }
+
     pub(crate) fn own_revocation(&self) -> Option<Revocation> {
         let view = self.view();
         let certificate = self.certificate()?;
@@ -400,12 +406,7 @@ impl MembershipState {
     /// Withdraws the counted tickets that a revoked node redeemed and that have uses left, so that
     /// it cannot rejoin under another key. Returns their number. Blocks on the disk.
     pub(crate) fn withdraw_tickets_of_revoked(&self) -> Result<u64, ClusterFileError> {
-        let view = self.view();
-        let is_revoked = |node: &NodeId| {
-            view.revocations
-                .get(RevocationSubject::Node(*node))
-                .is_some()
-        };
+        let is_revoked = |node: &NodeId| self.is_revoked(*node);
         self.change_invites(|invites| {
             let compromised = invites.list().filter(|invite| {
                 let is_usable = invite.uses_left() > 0 && now() <= invite.terms().not_after;

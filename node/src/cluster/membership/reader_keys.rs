@@ -13,7 +13,6 @@ use std::sync::Arc;
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::log::LogError;
-use attic_p2p::membership::revocation::RevocationSubject;
 use attic_p2p::membership::sealing::OpeningKey;
 use attic_p2p::private::{
     EpochKey, Keyring, SealRecordError, grant_read, open_escrow, open_read_grant,
@@ -233,8 +232,7 @@ impl PrivateCacheKeys {
     /// log may not have arrived yet. `members` is asked besides the logs (`view`), as it knows of local changes first.
     pub(crate) fn is_excluded(&self, node: NodeId, name: &CacheName) -> bool {
         let membership = self.members.view();
-        let revocations = &membership.revocations;
-        revocations.get(RevocationSubject::Node(node)).is_some()
+        self.members.is_revoked(node)
             || membership
                 .rights_of(&node)
                 .is_some_and(|rights| !rights.scopes.may_decrypt(name))

@@ -21,7 +21,7 @@ use attic_p2p::copies::SweepDepth;
 use attic_p2p::directory::PathStatus;
 use attic_p2p::ids::{CacheId, ManifestId};
 use attic_p2p::membership::time::UnixTime;
-use attic_p2p::record::{NarTag, OriginalPush, PathRecord, Record, VersionTag};
+use attic_p2p::record::{NarTag, OriginalPush, PathRecord, PromiseRecord, Record, VersionTag};
 use attic_store::record::PathRow;
 use attic_store::{StoreError, StorePathHash};
 use parking_lot::{Mutex, MutexGuard, RwLock};
@@ -253,7 +253,11 @@ impl PathAnnouncer {
             return;
         }
         let mut batch = vec![Record::Have(nars)];
-        batch.extend(self.promises.own_paths_promise(cache.id, versions));
+        // The ledger need not know of this promise yet, because paths that await their announcement are kept anyway.
+        if !self.context.is_ci_job {
+            let cache = cache.id;
+            batch.push(Record::Promise(PromiseRecord { cache, versions }));
+        }
         for parts in records {
             let is_long = parts.len() > 1;
             batch.extend(parts);

@@ -151,11 +151,6 @@ async fn log_reaches(
     false
 }
 
-/// Waits until `nodes` have this node's current log. Returns false on failure or timeout.
-pub(crate) async fn deliver_log_to_all(context: &ClusterContext, nodes: BTreeSet<NodeId>) -> bool {
-    deliver_log(context, nodes).await.is_empty()
-}
-
 /// Waits until `nodes` have this node's current log, and returns those that do not get it in time.
 pub(crate) async fn deliver_log(
     context: &ClusterContext,

@@ -115,17 +115,6 @@ impl PromiseLedger {
         members.must_keep(&directory, &members.copies(&directory, hash, nar))
     }
 
-    /// Builds the promise to log together with the announcement of paths pushed here. It needs no entry in `unlogged`,
-    /// because paths that await their announcement are kept anyway.
-    pub(crate) fn own_paths_promise(
-        &self,
-        cache: CacheId,
-        versions: Vec<VersionTag>,
-    ) -> Option<Record> {
-        (!self.context.is_ci_job)
-            .then_some(Record::Promise(record::PromiseRecord { cache, versions }))
-    }
-
     /// Promises those `versions` that are stored intact and are not being handed over or withdrawn. Returns them, and a
     /// future that resolves when the log has the promises.
     pub(crate) fn promise(

@@ -6,7 +6,6 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_p2p::ids::NodeId;
 use attic_p2p::membership::certificate::Certificate;
 use attic_p2p::signed::Signed;
 use bytes::Bytes;
@@ -17,7 +16,6 @@ use crate::cluster::member::Member;
 use crate::cluster::membership::members::{MembershipState, now};
 use crate::cluster::network::request::RenewCertificate;
 use crate::directory::events::{ClusterEvent, EventSubscription};
-use crate::sys::task::blocking;
 use crate::sys::worker::Worker;
 
 /// The worker that requests a renewal when one is due, and publishes each new certificate (`introduce`) to the members.
@@ -54,7 +52,7 @@ impl Worker for CertificateRenewer {
         }
         let members = &self.member.context.members;
         if let Some(certificate) = members.certificate_to_renew()
-            && !request_renewal(members, &self.member.context, certificate.encode().into()).await
+            && !request_renewal(&self.member.context, certificate.encode().into()).await
         {
             return Ok(RETRY_AFTER);
         }
@@ -85,36 +83,23 @@ fn time_until_check(members: &MembershipState) -> Duration {
 }
 
 /// Requests a renewal from each administrator in turn. Returns whether one has granted it.
-async fn request_renewal(
-    members: &Arc<MembershipState>,
-    context: &ClusterContext,
-    certificate: Bytes,
-) -> bool {
-    for peer in context.connected_first(context.view.admins()) {
+async fn request_renewal(context: &ClusterContext, certificate: Bytes) -> bool {
+    for from in context.connected_first(context.view.admins()) {
         let renewal = RenewCertificate(certificate.clone());
-        if let Ok(Some(bytes)) = context.call(peer, renewal).await
-            && let Ok(renewed) = Signed::decode(&bytes)
-            && install(members, peer, renewed).await
+        if let Ok(Some(bytes)) = context.call(from, renewal).await
+            && let Ok(renewed) = Signed::<Certificate>::decode(&bytes)
         {
-            return true;
+            let not_after = renewed.value().not_after;
+            let installed =
+                context.blocking(move |context| context.members.install_renewed(renewed));
+            let Err(refusal) = installed.await else {
+                tracing::info!(%from, %not_after, "certificate renewed");
+                return true;
+            };
+            tracing::warn!(%from, %refusal, "received a certificate that is not valid for this node");
         }
     }
     false
-}
-
-async fn install(
-    members: &Arc<MembershipState>,
-    from: NodeId,
-    renewed: Signed<Certificate>,
-) -> bool {
-    let members = Arc::clone(members);
-    let not_after = renewed.value().not_after;
-    if let Err(refusal) = blocking(move || members.install_renewed(renewed)).await {
-        tracing::warn!(%from, %refusal, "received a certificate that is not valid for this node");
-        return false;
-    }
-    tracing::info!(%from, %not_after, "certificate renewed");
-    true
 }
 
 const CHECK_PAUSE_MAX: Duration = Duration::from_secs(3600);

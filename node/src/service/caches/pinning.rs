@@ -16,7 +16,7 @@ use crate::api::{ErrorKind, PinPut, PinView};
 use crate::auth::Caller;
 use crate::auto_push::queue::is_about_to_be_pushed;
 use crate::caches::Cache;
-use crate::cluster::paths::flush::deliver_log_to_all;
+use crate::cluster::paths::flush::deliver_log;
 use crate::cluster::paths::retention::pins::{PinError, members_needing_pin};
 use crate::service::Services;
 use crate::service::caches::manage::{change_caveats, require_write_access};
@@ -128,7 +128,7 @@ async fn set_revision(
     });
     let (pin, shared) = set.await?;
     if let Some((cluster, members)) = shared
-        && !deliver_log_to_all(&cluster.context, members).await
+        && !deliver_log(&cluster.context, members).await.is_empty()
     {
         let message = format!(
             "the pin is set, but nodes that have or keep the path do not know of it yet: {hint}"

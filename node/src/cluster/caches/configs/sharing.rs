@@ -123,10 +123,7 @@ impl CacheConfigWriter {
         let ClusterContext { view, members, .. } = &self.context;
         let creators = view.directory().config_authors(id);
         // Local revocations may not be in the log yet.
-        let revocations = &members.view().revocations;
-        let is_excluded = |node: &NodeId| {
-            revocations.get(RevocationSubject::Node(*node)).is_some() || view.is_revoked(*node)
-        };
+        let is_excluded = |node: &NodeId| members.is_revoked(*node) || view.is_revoked(*node);
         !creators.is_empty()
             && creators.iter().all(is_excluded)
             && view.directory().escrows(id).is_empty()
