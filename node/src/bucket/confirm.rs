@@ -119,30 +119,22 @@ impl SharedBucket {
         manifests: &BTreeMap<ManifestId, Manifest>,
     ) -> Result<BTreeMap<ManifestId, BTreeSet<PackId>>, LocatorError> {
         let mut packs_by_nar = BTreeMap::new();
-        for (id, manifest) in manifests {
-            packs_by_nar.extend(self.packs_of_nar(*id, manifest)?.map(|packs| (*id, packs)));
+        'nars: for (id, manifest) in manifests {
+            let Some(location) = self.find(id.as_bytes())? else {
+                continue;
+            };
+            let mut packs = BTreeSet::from([location.pack]);
+            for chunk in manifest.chunks() {
+                let Some(location) = self.find(chunk.id.as_bytes())? else {
+                    // Later lookups must know of the missing chunk too.
+                    self.record_incomplete_nar(*id, chunk.id);
+                    continue 'nars;
+                };
+                packs.insert(location.pack);
+            }
+            packs_by_nar.insert(*id, packs);
         }
         Ok(packs_by_nar)
-    }
-
-    /// Returns `None` if the index lacks the manifest or a chunk. A missing chunk is remembered for later lookups.
-    fn packs_of_nar(
-        &self,
-        id: ManifestId,
-        manifest: &Manifest,
-    ) -> Result<Option<BTreeSet<PackId>>, LocatorError> {
-        let Some(location) = self.find(id.as_bytes())? else {
-            return Ok(None);
-        };
-        let mut packs = BTreeSet::from([location.pack]);
-        for chunk in manifest.chunks() {
-            let Some(location) = self.find(chunk.id.as_bytes())? else {
-                self.record_incomplete_nar(id, chunk.id);
-                return Ok(None);
-            };
-            packs.insert(location.pack);
-        }
-        Ok(Some(packs))
     }
 
     /// Returns the manifests of `nars`, and reads the missing ones from the bucket. Omits those that it cannot find.

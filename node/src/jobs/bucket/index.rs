@@ -104,7 +104,8 @@ impl BucketIndexer {
             // Announcements come in bursts, so the refresh waits for more. An index miss ends the wait.
             let _ = timeout(REFRESH_PAUSE, self.bucket.index_missed.notified()).await;
         }
-        let keepers = other_keepers(&self.member.context);
+        let mut keepers = self.member.context.view.keepers();
+        keepers.retain(|node| *node != self.member.context.me);
         // The sample of uploaded paths is taken first, so that the refresh finds them all unless some are lost.
         let sample = self.lost_paths.take_sample(keepers.clone()).await;
         self.index_packs(&keepers).await?;
@@ -235,12 +236,6 @@ fn list_every(context: &ClusterContext) -> Duration {
     };
     let pages = 1 + bucket.index.covered_packs().len() / PAGE_LEN;
     LIST_EVERY.min(REFRESH_EVERY.saturating_mul(pages as u32))
-}
-
-fn other_keepers(context: &ClusterContext) -> Vec<NodeId> {
-    let mut keepers = context.view.keepers();
-    keepers.retain(|node| *node != context.me);
-    keepers
 }
 
 const BACKOFF: Backoff = Backoff {

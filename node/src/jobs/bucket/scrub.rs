@@ -28,7 +28,6 @@ use crate::cluster::network::request::ReportDamagedPacks;
 use crate::jobs::bucket::collect::BucketCollector;
 use crate::sys::file::FileError;
 use crate::sys::log::chain;
-use crate::sys::task::blocking;
 use crate::sys::worker::Worker;
 
 /// The worker that verifies and repairs packs on a keeper. On any other member it reports damage to a keeper.
@@ -155,8 +154,7 @@ impl ScrubSchedule {
         let since = std::mem::replace(&mut self.done, now);
         let bucket = Arc::clone(bucket);
         let period = self.period;
-        let context = context.clone();
-        let due_packs = blocking(move || {
+        let due_packs = context.blocking(move |context| {
             let keepers = [context.connected_keepers(), vec![context.me]].concat();
             bucket
                 .index

@@ -397,8 +397,9 @@ impl BucketUploader {
                     read.read(&condemnations)
                 }
                 DurabilityStateMachine::CheckPacks(step) => {
-                    let existing = intact_packs(bucket, step.packs()).await?;
-                    step.checked(&existing)
+                    let existing = bucket.existing_packs(step.packs()).await?;
+                    bucket.read_damage_marks().await?;
+                    step.checked(&(&existing - &bucket.damaged_packs()))
                 }
                 DurabilityStateMachine::Done(done) => return Ok(done),
             };
@@ -519,16 +520,6 @@ pub(crate) async fn read_condemnations(
     };
     let sets = read.and_then(|signed| signed.verify(keeper).cloned().ok());
     sets.ok_or_else(|| WriteError::Condemnations(key.to_owned()))
-}
-
-/// Returns those of `packs` that exist and that no keeper knows to be damaged.
-async fn intact_packs(
-    bucket: &Arc<SharedBucket>,
-    packs: &BTreeSet<PackId>,
-) -> Result<BTreeSet<PackId>, WriteError> {
-    let present = bucket.existing_packs(packs).await?;
-    bucket.read_damage_marks().await?;
-    Ok(&present - &bucket.damaged_packs())
 }
 
 /// The maximum number of paths that are made durable together.

@@ -11,7 +11,6 @@ use crate::api::ErrorKind;
 use crate::api::bucket::{AwaitUploadReply, AwaitUploadRequest};
 use crate::api::failure::Failure;
 use crate::caches::Cache;
-use crate::cluster::context::ClusterContext;
 use crate::cluster::log_writer::HasLogWriter;
 use crate::cluster::member::Member;
 use crate::directory::events::ClusterEvent;
@@ -65,9 +64,10 @@ pub(crate) async fn wait_until_durable(
                 // A large cluster connects on demand, so a keeper is dialed before it is reported as unreachable.
                 context.network.reach(&context.view.keepers()).await;
             }
+            let has_keeper = context.is_keeper() || !context.connected_keepers().is_empty();
             let error = match backlog.and_then(|backlog| backlog.progress().error) {
                 None if !has_keys => Some(NO_KEYS.to_owned()),
-                None if !is_keeper_reachable(context) => Some(NO_KEEPER.to_owned()),
+                None if !has_keeper => Some(NO_KEEPER.to_owned()),
                 error => error,
             };
             return Ok(AwaitUploadReply {
@@ -97,10 +97,6 @@ async fn wait_for_escrow(member: &Arc<Member>, cache: CacheId) -> bool {
         }
         let _ = timeout(rest, changes.next()).await;
     }
-}
-
-fn is_keeper_reachable(context: &ClusterContext) -> bool {
-    context.is_keeper() || !context.connected_keepers().is_empty()
 }
 
 /// The longest wait for one request. A client repeats its request to wait longer.
