@@ -57,18 +57,11 @@ pub(crate) struct MembershipState {
     unlogged: Mutex<Vec<Record>>,
     /// The refusals of outgoing dials, each with the side that refused, newest last.
     refusals: Mutex<VecDeque<(NodeId, AdmissionRefusal, RefusingSide)>>,
-    presented: Mutex<BTreeMap<NodeId, PresentedCertificate>>,
+    presented: Mutex<BTreeMap<NodeId, Certificate>>,
     /// Wakes the renewal job when this member's certificate is replaced.
     pub(crate) renewed: Notify,
     /// Wakes the job that calls [`MembershipState::take_unlogged`] when there are records for it.
     pub(crate) unlogged_added: Notify,
-}
-
-/// The role and the expiry time in the certificate that a peer presented in its handshake.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct PresentedCertificate {
-    pub(crate) role: Role,
-    pub(crate) not_after: UnixTime,
 }
 
 impl MembershipState {
@@ -294,9 +287,9 @@ impl MembershipState {
         found.map(|revocation| revocation.value().clone())
     }
 
-    /// Returns the details of the last certificate that `node` has presented since startup.
-    pub(crate) fn presented_certificate(&self, node: &NodeId) -> Option<PresentedCertificate> {
-        self.presented.lock().get(node).copied()
+    /// Returns the last certificate that `node` has presented since startup.
+    pub(crate) fn presented_certificate(&self, node: &NodeId) -> Option<Certificate> {
+        self.presented.lock().get(node).cloned()
     }
 
     /// Returns this node's certificate if it is due for renewal and another node has to renew it.
@@ -599,9 +592,7 @@ impl GateBackend for HandshakeGateBackend {
         if presented.len() >= PRESENTED_MAX && !presented.contains_key(&certificate.node) {
             presented.pop_first();
         }
-        let role = certificate.role;
-        let not_after = certificate.not_after;
-        presented.insert(certificate.node, PresentedCertificate { role, not_after });
+        presented.insert(certificate.node, certificate.clone());
         drop(presented);
         let mut refusals = self.0.refusals.lock();
         refusals.retain(|(node, ..)| *node != certificate.node);

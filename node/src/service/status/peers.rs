@@ -100,6 +100,7 @@ fn peer_view(cluster: &Cluster, node: NodeId, facts: &KnownPeerFacts, started_at
     let traffic = cluster.context.exchange.traffic().for_peer(&node);
     // The certificate that the node has presented on a connection may be newer than the one in its log.
     let end = presented
+        .as_ref()
         .map(|certificate| certificate.not_after)
         .max(member.map(|certificate| certificate.not_after));
     let end = end.unwrap_or(UnixTime(0));
