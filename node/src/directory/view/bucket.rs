@@ -197,21 +197,13 @@ impl DirectoryView {
         dots
     }
 
-    /// Counts the paths of all nodes that have no durable record. This scans the entire directory.
-    pub(crate) fn count_not_durable(&self) -> u64 {
+    /// Counts the paths that have no durable record: those of `author`, or of all nodes. This scans the directory.
+    pub(crate) fn count_not_durable(&self, author: Option<NodeId>) -> u64 {
         let mut count = 0;
         self.for_each_not_durable(|(cache, hash), not_durable| {
-            count += u64::from(self.dots(cache, &hash).len() == not_durable.len());
-        });
-        count
-    }
-
-    /// Returns the number of this node's own pushes that are not durable.
-    pub(crate) fn count_own_not_durable(&self) -> u64 {
-        let mut count = 0;
-        self.for_each_not_durable(|(cache, hash), not_durable| {
-            let is_own = not_durable.iter().any(|dot| dot.node == self.me);
-            count += u64::from(is_own && self.dots(cache, &hash).len() == not_durable.len());
+            let is_counted =
+                author.is_none_or(|node| not_durable.iter().any(|dot| dot.node == node));
+            count += u64::from(is_counted && self.dots(cache, &hash).len() == not_durable.len());
         });
         count
     }

@@ -144,14 +144,6 @@ impl DirectoryView {
         holders
     }
 
-    pub(crate) fn each_path(&self, cache: CacheId, mut visit: impl FnMut(&PathRecord)) {
-        for hash in self.hashes(cache) {
-            if let Some(record) = self.path(cache, &hash) {
-                visit(&record);
-            }
-        }
-    }
-
     /// Scans the paths of a cache, paged to keep the directory lock short.
     pub(crate) fn hashes(&self, cache: CacheId) -> impl Iterator<Item = StorePathHash> {
         let page = move |after| Some(self.directory().paths(cache, after, PAGE_LEN));

@@ -233,10 +233,12 @@ fn rebuilt_caches(services: &Services, cluster: &Cluster) -> Vec<RebuiltCache> {
         };
         let mut paths = 0;
         let mut lost = 0;
-        view.each_path(id, |record| match &cluster.context.bucket {
-            Some(bucket) if bucket.has(&record.manifest) => paths += 1,
-            _ => lost += 1,
-        });
+        for record in view.hashes(id).filter_map(|hash| view.path(id, &hash)) {
+            match &cluster.context.bucket {
+                Some(bucket) if bucket.has(&record.manifest) => paths += 1,
+                _ => lost += 1,
+            }
+        }
         rebuilt.push(RebuiltCache {
             name: cache.name.clone(),
             public_key: cache.view().public_key,

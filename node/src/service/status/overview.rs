@@ -453,9 +453,14 @@ fn bucket_state(services: &Services) -> Option<BucketView> {
         failing_since: health.failing_since.map(seconds),
         objects: shared.map_or(0, |shared| shared.index.len_estimate()),
         damaged: shared.map_or(0, |shared| shared.damaged_count() as u64),
-        waiting: cluster.map_or(0, |cluster| cluster.context.view.count_not_durable()) + missing,
-        waiting_for_member: cut_off
-            .map_or(0, |cluster| cluster.context.view.count_own_not_durable()),
+        waiting: cluster.map_or(0, |cluster| cluster.context.view.count_not_durable(None))
+            + missing,
+        waiting_for_member: cut_off.map_or(0, |cluster| {
+            cluster
+                .context
+                .view
+                .count_not_durable(Some(cluster.context.me))
+        }),
         lacks_objects: shared.is_some_and(|shared| shared.losses.has_loss()),
         missing,
         missing_paths: shared
