@@ -30,7 +30,7 @@ use crate::bucket::client::ClusterBucketClient;
 use crate::bucket::damage::PackDamage;
 use crate::bucket::losses::LossTracker;
 use crate::bucket::outage::OutageLog;
-use crate::sys::expiring_map::{ExpiringMap, expiring_map};
+use crate::sys::expiring_map::{ExpiringMap, ExpiringSet, expiring_map};
 use crate::sys::log::chain;
 use crate::sys::task::{blocking, joined, spawn};
 
@@ -72,6 +72,7 @@ pub(crate) struct SharedBucket {
     read: Mutex<BTreeMap<NodeId, String>>,
     dir: PathBuf,
     damage: Mutex<PackDamage>,
+    verified: ExpiringSet<PackId>,
     /// Notified when damage is found or suspected.
     pub(crate) damage_found: Notify,
     /// Each pack's length when first seen since startup. Costs 24 bytes per pack.
@@ -129,7 +130,8 @@ impl SharedBucket {
             outage: OutageLog::default(),
             read: Mutex::default(),
             dir: dir.to_owned(),
-            damage: Mutex::new(PackDamage::new()),
+            damage: Mutex::default(),
+            verified: ExpiringSet::new(VERIFIED_TTL, VERIFIED_MAX),
             damage_found: Notify::new(),
             pack_lens: Mutex::default(),
             packs_written: AtomicU64::new(0),
@@ -486,3 +488,6 @@ const ENTRY_OBJECT_LEN_MAX: u64 = ENTRY_LEN_MAX as u64 + 64;
 const MISS_TTL: Duration = Duration::from_secs(30);
 const MISSES_MAX: usize = 4096;
 const INCOMPLETE_TTL: Duration = Duration::from_secs(24 * 60 * 60);
+/// How long members' reports about a verified pack are ignored.
+const VERIFIED_TTL: Duration = Duration::from_secs(24 * 60 * 60);
+const VERIFIED_MAX: usize = 1 << 16;

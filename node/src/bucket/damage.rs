@@ -8,8 +8,7 @@ use std::time::{Duration, Instant};
 
 use attic_store::PackId;
 
-use crate::sys::expiring_map::{ExpiringMap, expiring_map};
-
+#[derive(Default)]
 pub(crate) struct PackDamage {
     /// Damaged packs, found locally or marked by a keeper.
     pub(crate) packs: BTreeSet<PackId>,
@@ -21,21 +20,9 @@ pub(crate) struct PackDamage {
     pub(crate) suspects: BTreeMap<PackId, u32>,
     /// Packs in which a bad copy of a chunk or manifest is being avoided, and since when.
     pub(super) avoided_since: BTreeMap<PackId, Instant>,
-    pub(super) verified: ExpiringMap<PackId, ()>,
 }
 
 impl PackDamage {
-    pub(crate) fn new() -> Self {
-        Self {
-            packs: BTreeSet::new(),
-            unreported: BTreeSet::new(),
-            marked: BTreeSet::new(),
-            suspects: BTreeMap::new(),
-            avoided_since: BTreeMap::new(),
-            verified: expiring_map(VERIFIED_TTL, VERIFIED_MAX),
-        }
-    }
-
     /// Records locally found damage. Returns whether it is new.
     pub(crate) fn record_damaged(&mut self, pack: PackId) -> bool {
         self.suspects.remove(&pack);
@@ -63,11 +50,6 @@ impl PackDamage {
         let failures = self.suspects.entry(pack).or_default();
         *failures += 1;
         *failures
-    }
-
-    pub(super) fn record_verified(&mut self, pack: PackId) {
-        self.suspects.remove(&pack);
-        self.verified.insert(pack, (), 1, Instant::now());
     }
 
     /// Drops a pack that is deleted or proved intact.
@@ -106,8 +88,5 @@ pub(super) const DAMAGE_MARK_PREFIX: &str = "damaged/";
 const SUSPECTS_MAX: usize = 4096;
 /// How long a bad copy is avoided if no keeper confirms the damage.
 const AVOIDED_FOR: Duration = Duration::from_secs(5 * 60);
-/// How long members' reports about a verified pack are ignored.
-const VERIFIED_TTL: Duration = Duration::from_secs(24 * 60 * 60);
-const VERIFIED_MAX: usize = 1 << 16;
 /// Maximum packs in one report of damage.
 pub(crate) const PACKS_MAX: usize = 256;

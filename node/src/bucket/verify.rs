@@ -55,9 +55,8 @@ impl SharedBucket {
     /// queue has no space for all of them. Blocks on the disk.
     pub(crate) fn receive_suspects(&self, mut packs: Vec<PackId>) -> bool {
         let known = self.index.covered_packs();
-        let now = Instant::now();
         let mut damage = self.damage();
-        packs.retain(|pack| known.contains(pack) && damage.verified.find(pack, now).is_none());
+        packs.retain(|pack| known.contains(pack) && !self.verified.contains(pack));
         if packs.iter().filter(|pack| damage.suspect(**pack)).count() > 0 {
             self.damage_found.notify_one();
         }
@@ -91,7 +90,8 @@ impl SharedBucket {
             };
             match bad_copies {
                 None => {
-                    self.damage().record_verified(pack);
+                    self.verified.insert(pack);
+                    self.damage().suspects.remove(&pack);
                     self.index.restore_copies(pack);
                 }
                 Some(copies) if self.damage().record_failure(pack) >= FAILURES_MAX => {
