@@ -1,10 +1,9 @@
 //! The identifiers of nodes, clusters, caches, manifests, builds and log records.
 
-use attic_store::StorePathHash;
-
-use std::fmt::{Debug, Display, Formatter, Result as FmtResult};
+use std::fmt::{Display, Formatter, Result as FmtResult};
 use std::str::FromStr;
 
+use attic_store::{StorePathHash, byte_accessors, debug_as_display};
 use data_encoding::HEXLOWER;
 use libp2p_identity::{PeerId, PublicKey, ed25519};
 use serde::{Deserialize, Serialize};
@@ -17,16 +16,10 @@ use thiserror::Error;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct NodeId([u8; 32]);
 
+byte_accessors!(NodeId, 32);
+debug_as_display!(NodeId);
+
 impl NodeId {
-    pub const fn from_bytes(bytes: [u8; 32]) -> Self {
-        Self(bytes)
-    }
-
-    /// The public key.
-    pub const fn as_bytes(&self) -> &[u8; 32] {
-        &self.0
-    }
-
     /// Converts a libp2p peer id. `None` unless it contains an ed25519 key.
     pub fn from_peer_id(peer: &PeerId) -> Option<Self> {
         let bytes = peer.to_bytes();
@@ -50,12 +43,6 @@ impl Display for NodeId {
     }
 }
 
-impl Debug for NodeId {
-    fn fmt(&self, f: &mut Formatter<'_>) -> FmtResult {
-        Display::fmt(self, f)
-    }
-}
-
 impl FromStr for NodeId {
     type Err = ParseIdError;
 
@@ -74,25 +61,12 @@ macro_rules! hex_id {
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
         pub struct $name([u8; $len]);
 
-        impl $name {
-            pub const fn from_bytes(bytes: [u8; $len]) -> $name {
-                $name(bytes)
-            }
-
-            pub const fn as_bytes(&self) -> &[u8; $len] {
-                &self.0
-            }
-        }
+        byte_accessors!($name, $len);
+        debug_as_display!($name);
 
         impl Display for $name {
             fn fmt(&self, f: &mut Formatter<'_>) -> FmtResult {
                 f.write_str(&HEXLOWER.encode(&self.0))
-            }
-        }
-
-        impl Debug for $name {
-            fn fmt(&self, f: &mut Formatter<'_>) -> FmtResult {
-                Display::fmt(self, f)
             }
         }
 

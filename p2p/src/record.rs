@@ -26,7 +26,7 @@
 use std::collections::BTreeSet;
 use std::ops::Not;
 
-use attic_store::{NarHash, StorePath, StorePathHash};
+use attic_store::{NarHash, StorePath, StorePathHash, byte_accessors};
 use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::ids::{CacheId, NodeId, RecordId};
@@ -125,15 +125,9 @@ impl NarTag {
         let prefix = hash.as_bytes().first_chunk().expect("8 of 32 bytes");
         Self(*prefix)
     }
-
-    pub const fn from_bytes(bytes: [u8; 8]) -> Self {
-        Self(bytes)
-    }
-
-    pub const fn as_bytes(&self) -> &[u8; 8] {
-        &self.0
-    }
 }
+
+byte_accessors!(NarTag, 8);
 
 /// Identifies a path's version in its cache. Only a writer can craft a collision, and it may remove the path anyway.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]

@@ -4,6 +4,8 @@
 #[error("{0}")]
 pub struct ParseError(pub(crate) String);
 
+/// Implements `Debug` through `Display`.
+#[macro_export]
 macro_rules! debug_as_display {
     ($type:ty) => {
         impl std::fmt::Debug for $type {
@@ -15,6 +17,7 @@ macro_rules! debug_as_display {
 }
 
 /// Implements `from_bytes` and `as_bytes` for a newtype over `[u8; N]`.
+#[macro_export]
 macro_rules! byte_accessors {
     ($type:ty, $len:expr) => {
         impl $type {

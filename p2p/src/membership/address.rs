@@ -3,9 +3,10 @@
 //! The text is passed unchanged to the transport, which decides whether it is dialable. It is only
 //! checked to be safe for terminals and logs: short, one line, plain ASCII.
 
-use std::fmt::{Debug, Display, Formatter, Result as FmtResult};
+use std::fmt::{Display, Formatter, Result as FmtResult};
 use std::str::FromStr;
 
+use attic_store::debug_as_display;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
@@ -59,11 +60,7 @@ impl FromStr for NodeAddress {
     }
 }
 
-impl Debug for NodeAddress {
-    fn fmt(&self, f: &mut Formatter<'_>) -> FmtResult {
-        Display::fmt(self, f)
-    }
-}
+debug_as_display!(NodeAddress);
 
 #[derive(Deserialize)]
 struct RawAddress {

@@ -7,6 +7,7 @@
 use std::fmt::{Debug, Display, Formatter, Result as FmtResult};
 use std::str::FromStr;
 
+use attic_store::serde_as_text;
 use data_encoding::BASE64;
 use ed25519_dalek::{Signer as _, SigningKey};
 use serde::{Deserialize, Serialize};
@@ -59,8 +60,7 @@ impl ClusterGenesis {
 /// A cluster's display name.
 ///
 /// **Shape**: a letter or digit, then up to 63 of `[a-zA-Z0-9 ._-]`. Serialised as this text.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(try_from = "String")]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterName(Box<str>);
 
 impl ClusterName {
@@ -97,13 +97,7 @@ impl FromStr for ClusterName {
     }
 }
 
-impl TryFrom<String> for ClusterName {
-    type Error = GenesisError;
-
-    fn try_from(text: String) -> Result<Self, GenesisError> {
-        text.parse()
-    }
-}
+serde_as_text!(ClusterName, "a string");
 
 /// The secret key of a cluster, which controls membership.
 ///

@@ -5,10 +5,10 @@
 //! its `*` only matches a `*` of the outer pattern, which then also matches any expansion. There are no false
 //! positives, but a subset that needs several outer patterns together is rejected.
 
-use std::fmt::{Debug, Display, Formatter, Result as FmtResult};
+use std::fmt::{Display, Formatter, Result as FmtResult};
 use std::str::FromStr;
 
-use attic_store::CacheName;
+use attic_store::{CacheName, debug_as_display, serde_as_text};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
@@ -226,8 +226,7 @@ impl From<Scopes> for RawScopes {
 /// A cache name in which `*` matches zero or more characters.
 ///
 /// **Shape**: 1 to [`CacheName::LEN_MAX`] of `[A-Za-z0-9-_+*]`. Serialised as this text.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[serde(try_from = "String")]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CachePattern(Box<str>);
 
 impl CachePattern {
@@ -305,12 +304,6 @@ impl Display for CachePattern {
     }
 }
 
-impl Debug for CachePattern {
-    fn fmt(&self, f: &mut Formatter<'_>) -> FmtResult {
-        Display::fmt(self, f)
-    }
-}
-
 impl FromStr for CachePattern {
     type Err = ScopesError;
 
@@ -327,13 +320,8 @@ impl FromStr for CachePattern {
     }
 }
 
-impl TryFrom<String> for CachePattern {
-    type Error = ScopesError;
-
-    fn try_from(text: String) -> Result<Self, ScopesError> {
-        text.parse()
-    }
-}
+debug_as_display!(CachePattern);
+serde_as_text!(CachePattern, "a string");
 
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum ScopesError {
