@@ -26,8 +26,9 @@
 use std::collections::BTreeSet;
 use std::ops::Not;
 
+use attic_store::record::default_if_absent;
 use attic_store::{NarHash, StorePath, StorePathHash, byte_accessors};
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Serialize};
 
 use crate::ids::{CacheId, NodeId, RecordId};
 use crate::membership::certificate::Certificate;
@@ -267,12 +268,11 @@ pub struct Pin {
     /// The creation time, used for display and to find the newest pins.
     pub created_at: UnixTime,
     /// Whether the cache's readers may look it up. Encoded only if set; older releases do not read it.
-    #[serde(deserialize_with = "false_if_absent", skip_serializing_if = "Not::not")]
+    #[serde(
+        deserialize_with = "default_if_absent",
+        skip_serializing_if = "Not::not"
+    )]
     pub published: bool,
-}
-
-fn false_if_absent<'de, D: Deserializer<'de>>(deserializer: D) -> Result<bool, D::Error> {
-    Ok(bool::deserialize(deserializer).unwrap_or_default())
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -263,8 +263,8 @@ fn time_if_any<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u64>
     Ok(u64::deserialize(deserializer).ok())
 }
 
-/// Reads a trailing field that older versions do not write.
-fn default_if_absent<'de, D, T>(deserializer: D) -> Result<T, D::Error>
+/// Reads an optional trailing field. Postcard reports its absence as an error, so any error yields the default.
+pub fn default_if_absent<'de, D, T>(deserializer: D) -> Result<T, D::Error>
 where
     D: Deserializer<'de>,
     T: Deserialize<'de> + Default,

@@ -1,6 +1,7 @@
 //! The log records that a cache's owner signs: the cache's configuration, and grants of its keys to members.
 //! Postcard encodes fields by position, so new fields go last, where older versions of the program ignore them.
 
+use attic_store::record::default_if_absent;
 use attic_store::{CacheName, PublicKey, StoreDir, TrustedKeys};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -113,15 +114,6 @@ impl Serialize for CacheConfig {
             (keep, false) => (first, keep, &self.history).serialize(to),
         }
     }
-}
-
-/// Reads an optional trailing field. Postcard reports its absence as an error, so any error yields the default.
-fn default_if_absent<'de, D, T>(from: D) -> Result<T, D::Error>
-where
-    D: Deserializer<'de>,
-    T: Deserialize<'de> + Default,
-{
-    Ok(T::deserialize(from).unwrap_or_default())
 }
 
 fn true_if_absent<'de, D: Deserializer<'de>>(deserializer: D) -> Result<bool, D::Error> {
