@@ -29,11 +29,11 @@ use crate::directory::author::AuthorLog;
 use crate::directory::changes::ChangeList;
 use crate::directory::forgotten_jobs::ForgottenJobs;
 use crate::directory::holders::HolderIndex;
-use crate::directory::interner::Interner;
 use crate::directory::position::RecordPosition;
 use crate::directory::sorted_set::SortedSet;
 use crate::directory::statements::{PermanentStatements, VersionedStatements};
 use crate::ids::{CacheId, ClusterId, NodeId, RecordId};
+use crate::interner::Interner;
 use crate::log::{LogError, LogStore};
 use crate::membership::certificate::Certificate;
 use crate::membership::genesis::ClusterGenesis;
@@ -68,7 +68,6 @@ mod ended_jobs; // When the log of a CI job may be dropped.
 mod fold;
 mod forgotten_jobs;
 mod holders;
-mod interner;
 mod last_use;
 mod live; // Which records a checkpoint restates.
 mod path_parts;

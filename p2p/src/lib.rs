@@ -70,6 +70,7 @@ pub mod fuzz;
 pub mod handover; // Passes the duty to keep a path to another member.
 pub mod identity;
 pub mod ids;
+mod interner; // Numbers long ids.
 pub mod journal;
 pub mod link; // Tracks whether a peer is responsive.
 pub mod link_speed;

@@ -4,15 +4,15 @@ use std::collections::BTreeMap;
 
 /// A two-way map between names of type `N` and numbers of type `I`. A released number is reused.
 #[derive(Clone, Debug)]
-pub(super) struct Interner<N, I> {
-    pub(super) names: Vec<N>,
+pub(crate) struct Interner<N, I> {
+    pub(crate) names: Vec<N>,
     numbers: BTreeMap<N, I>,
     free: Vec<I>,
     len_max: usize,
 }
 
 impl<N: Copy + Ord, I: Copy + Into<u32> + TryFrom<usize>> Interner<N, I> {
-    pub(super) fn new(len_max: usize) -> Interner<N, I> {
+    pub(crate) fn new(len_max: usize) -> Interner<N, I> {
         Interner {
             names: Vec::new(),
             numbers: BTreeMap::new(),
@@ -21,20 +21,20 @@ impl<N: Copy + Ord, I: Copy + Into<u32> + TryFrom<usize>> Interner<N, I> {
         }
     }
 
-    pub(super) fn number(&self, name: &N) -> Option<I> {
+    pub(crate) fn number(&self, name: &N) -> Option<I> {
         self.numbers.get(name).copied()
     }
 
-    pub(super) fn name(&self, number: I) -> N {
+    pub(crate) fn name(&self, number: I) -> N {
         self.names[number.into() as usize]
     }
 
-    pub(super) fn is_full(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         self.numbers.len() >= self.len_max
     }
 
     /// Returns or assigns the number of `name`. `None` when numbers are exhausted.
-    pub(super) fn intern(&mut self, name: N) -> Option<I> {
+    pub(crate) fn intern(&mut self, name: N) -> Option<I> {
         if let Some(number) = self.number(&name) {
             return Some(number);
         }
@@ -52,7 +52,7 @@ impl<N: Copy + Ord, I: Copy + Into<u32> + TryFrom<usize>> Interner<N, I> {
     }
 
     /// Frees the number of `name` for reuse. No row may refer to that number any more.
-    pub(super) fn release(&mut self, name: &N) {
+    pub(crate) fn release(&mut self, name: &N) {
         self.free.extend(self.numbers.remove(name));
     }
 }
