@@ -1,4 +1,4 @@
-//! Assigns small numbers to the long ids of nodes and caches, so that index rows stay small.
+//! Assigns small numbers to the long ids of nodes, caches and packs, so that index rows stay small.
 
 use std::collections::BTreeMap;
 
@@ -9,6 +9,12 @@ pub(crate) struct Interner<N, I> {
     numbers: BTreeMap<N, I>,
     free: Vec<I>,
     len_max: usize,
+}
+
+impl<N: Copy + Ord, I: Copy + Into<u32> + TryFrom<usize>> Default for Interner<N, I> {
+    fn default() -> Interner<N, I> {
+        Interner::new(usize::MAX)
+    }
 }
 
 impl<N: Copy + Ord, I: Copy + Into<u32> + TryFrom<usize>> Interner<N, I> {

@@ -175,7 +175,7 @@ impl CollectionPlan {
         listed.sort_unstable_by_key(|listed| listed.pack);
         listed.dedup_by_key(|listed| listed.pack);
         let index_of = |pack: &PackId| listed.binary_search_by_key(pack, |listed| listed.pack).ok();
-        let indexes = input.references.packs.values.iter().map(index_of).collect();
+        let indexes = input.references.packs.names.iter().map(index_of).collect();
         let listing = PackListing { listed, indexes };
 
         // The first pass finds the broken records. It also adds `all` references of each record to `usage`, from which

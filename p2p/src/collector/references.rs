@@ -1,8 +1,7 @@
 //! Indexes the journals' references, which tell the collector the packs that each path record needs. A record has
 //! several references if its data was stored again.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
-use std::hash::Hash;
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use attic_store::PackId;
 use thiserror::Error;
@@ -10,6 +9,7 @@ use thiserror::Error;
 use crate::collector::dependencies::{DependenciesOnPacks, RecordDependency};
 use crate::directory::RecordLiveness;
 use crate::ids::{NodeId, RecordId};
+use crate::interner::Interner;
 use crate::journal::{Condemnations, PackReference};
 
 /// The references of all journals. A reference is never withdrawn, and counts while its record is live. Each is
@@ -18,8 +18,8 @@ use crate::journal::{Condemnations, PackReference};
 /// **Memory**: 20 bytes for each reference, 8 for each pack that it names.
 #[derive(Debug, Default)]
 pub struct PackReferenceIndex {
-    nodes: ValueInterner<NodeId, u32>,
-    pub(super) packs: ValueInterner<PackId, u32>,
+    nodes: Interner<NodeId, u32>,
+    pub(super) packs: Interner<PackId, u32>,
     rows: Vec<ReferenceRow>,
     needs: Vec<NeededPack>,
 }
@@ -61,13 +61,15 @@ impl PackReferenceIndex {
         let RecordId { node, seq, index } = reference.dot;
         // No record has a sequence number this large, but the packs still count as referenced.
         let Ok(seq) = u32::try_from(seq) else {
-            let mut packs = reference.packs.iter();
-            return packs.try_for_each(|(pack, _)| self.packs.intern(*pack).map(drop));
+            for (pack, _) in &reference.packs {
+                self.packs.intern(*pack).ok_or(ReferenceOverflow)?;
+            }
+            return Ok(());
         };
-        let node = self.nodes.intern(node)?;
+        let node = self.nodes.intern(node).ok_or(ReferenceOverflow)?;
         let first = u32::try_from(self.needs.len()).map_err(|_| ReferenceOverflow)?;
         for (pack, len) in &reference.packs {
-            let pack = self.packs.intern(*pack)?;
+            let pack = self.packs.intern(*pack).ok_or(ReferenceOverflow)?;
             self.needs.push(NeededPack { pack, len: *len });
         }
         let count = self.needs.len() - first as usize;
@@ -114,7 +116,7 @@ impl PackReferenceIndex {
             }
         };
         let dependencies = records.into_values().map(dependency).collect();
-        DependenciesOnPacks::new(dependencies, |number| self.packs.values[number as usize])
+        DependenciesOnPacks::new(dependencies, |number| self.packs.name(number))
     }
 
     /// Returns the records, dead or live, that need any of `packs`. Once the packs are doomed, these records must not
@@ -146,8 +148,8 @@ impl PackReferenceIndex {
     }
 
     fn pack_numbers(&self, packs: &BTreeSet<PackId>) -> HashSet<u32> {
-        let numbers = packs.iter().filter_map(|pack| self.packs.numbers.get(pack));
-        numbers.copied().collect()
+        let numbers = packs.iter().filter_map(|pack| self.packs.number(pack));
+        numbers.collect()
     }
 
     fn needs_of(&self, row: &ReferenceRow) -> &[NeededPack] {
@@ -157,36 +159,10 @@ impl PackReferenceIndex {
 
     fn dot(&self, row: &ReferenceRow) -> RecordId {
         RecordId {
-            node: self.nodes.values[row.node as usize],
+            node: self.nodes.name(row.node),
             seq: u64::from(row.seq),
             index: row.index,
         }
-    }
-}
-
-/// Numbers values in the order in which they are first seen, so that rows can store small numbers instead of long ids.
-#[derive(Debug)]
-pub(super) struct ValueInterner<T, N> {
-    pub(super) values: Vec<T>,
-    numbers: HashMap<T, N>,
-}
-
-impl<T, N> Default for ValueInterner<T, N> {
-    fn default() -> Self {
-        let (values, numbers) = Default::default();
-        ValueInterner { values, numbers }
-    }
-}
-
-impl<T: Copy + Eq + Hash, N: Copy + TryFrom<usize>> ValueInterner<T, N> {
-    fn intern(&mut self, value: T) -> Result<N, ReferenceOverflow> {
-        if let Some(number) = self.numbers.get(&value) {
-            return Ok(*number);
-        }
-        let number = N::try_from(self.values.len()).map_err(|_| ReferenceOverflow)?;
-        self.values.push(value);
-        self.numbers.insert(value, number);
-        Ok(number)
     }
 }
 
