@@ -26,7 +26,6 @@ pub struct MemoryFallbackLog<L> {
     unwritten: MemoryLog,
     /// The unwritten segments in arrival order. A segment may depend on earlier ones of any log.
     order: VecDeque<(NodeId, u64)>,
-    unwritten_bytes: usize,
 }
 
 impl<L: LogStore> MemoryFallbackLog<L> {
@@ -37,7 +36,6 @@ impl<L: LogStore> MemoryFallbackLog<L> {
             own_node,
             unwritten: MemoryLog::default(),
             order: VecDeque::new(),
-            unwritten_bytes: 0,
         }
     }
 
@@ -57,10 +55,8 @@ impl<L: LogStore> MemoryFallbackLog<L> {
         for _ in 0..count {
             let (node, seq) = self.order[0];
             if let Some(bytes) = self.unwritten.read(node, seq)? {
-                let len = bytes.len();
                 append(&mut self.disk, node, seq, bytes)?;
                 self.unwritten.forget_before(node, seq + 1)?;
-                self.unwritten_bytes -= len;
             }
             self.order.pop_front();
         }
@@ -105,13 +101,6 @@ impl<L: LogStore> MemoryFallbackLog<L> {
     fn is_unwritten(&self, node: NodeId, seq: u64) -> bool {
         self.unwritten.first_seq_from(node, seq) == Some(seq)
     }
-
-    fn recount_bytes(&mut self) {
-        self.unwritten_bytes = 0;
-        for node in self.unwritten.nodes() {
-            self.unwritten_bytes += self.unwritten.len_bytes(node) as usize;
-        }
-    }
 }
 
 type AppendFn<L> = fn(&mut L, NodeId, u64, Bytes) -> Result<(), LogError>;
@@ -127,15 +116,13 @@ impl<L: LogStore> LogStore for MemoryFallbackLog<L> {
         let Err(error) = written else {
             return Ok(());
         };
-        let len = bytes.len();
         let is_invalid =
             error.source.kind() == ErrorKind::InvalidInput || seq <= self.last_seq(node);
-        if is_invalid || self.unwritten_bytes + len > UNWRITTEN_MAX {
+        if is_invalid || self.unwritten.total_bytes() + bytes.len() > UNWRITTEN_MAX {
             return Err(error);
         }
         self.unwritten.append(node, seq, bytes)?;
         self.order.push_back((node, seq));
-        self.unwritten_bytes += len;
         Ok(())
     }
 
@@ -172,9 +159,7 @@ impl<L: LogStore> LogStore for MemoryFallbackLog<L> {
         if !self.is_unwritten(node, seq) {
             return self.disk.repair(node, seq, bytes);
         }
-        self.unwritten.repair(node, seq, bytes)?;
-        self.recount_bytes();
-        Ok(())
+        self.unwritten.repair(node, seq, bytes)
     }
 
     /// Does nothing while segments are buffered: the replacing checkpoint may be one of them, or depend on one.
@@ -189,7 +174,6 @@ impl<L: LogStore> LogStore for MemoryFallbackLog<L> {
         self.unwritten.forget_after(node, seq)?;
         self.order
             .retain(|(author, number)| *author != node || *number <= seq);
-        self.recount_bytes();
         self.disk.forget_after(node, seq)
     }
 

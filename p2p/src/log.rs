@@ -125,6 +125,10 @@ pub struct MemoryLog {
 }
 
 impl MemoryLog {
+    pub(crate) fn total_bytes(&self) -> usize {
+        self.lens.values().sum::<u64>() as usize
+    }
+
     fn remove(&mut self, node: NodeId, seq: u64) {
         if let Some(bytes) = self.segments.remove(&(node, seq)) {
             *self.lens.entry(node).or_default() -= bytes.len() as u64;
