@@ -52,9 +52,7 @@ use crate::ids::NodeId;
 use crate::peer_stats::{DownloadUrgency, PeerTable};
 use crate::wire::{HeldSections, NarLayout, SectionSet};
 
-pub use event::{
-    BanReason, FetchAction, FetchError, FetchEvent, FetchStats, RequestId, SourceTier,
-};
+pub use event::{FetchAction, FetchError, FetchEvent, FetchStats, RequestId, SourceTier};
 pub use intents::INTENT_LIFETIME;
 pub use sources::SOURCES_MAX;
 
@@ -284,8 +282,7 @@ impl FetchScheduler {
                 // Chunks that were in flight at the ban do not count as a second offence.
                 if !peers.snapshot(now, &node).banned {
                     let time = peers.ban(now, node);
-                    let why = BanReason::WrongBytes;
-                    self.actions.push(FetchAction::Ban { node, time, why });
+                    self.actions.push(FetchAction::Ban { node, time });
                 }
                 self.remove_source(node, peers);
             }

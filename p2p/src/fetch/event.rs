@@ -127,12 +127,8 @@ pub enum FetchAction {
     },
     /// Cancel a request.
     Cancel { node: NodeId, request: RequestId },
-    /// Ban a node. The peer table has already recorded the ban.
-    Ban {
-        node: NodeId,
-        time: Duration,
-        why: BanReason,
-    },
+    /// Ban a node whose chunk failed verification. The peer table has already recorded the ban.
+    Ban { node: NodeId, time: Duration },
     /// A section is complete. Announce it to interested peers.
     SectionComplete { section: u32 },
     /// Tell interested peers that these sections are on their way from a far source.
@@ -144,12 +140,6 @@ pub enum FetchAction {
     Done,
     /// The download failed. Received chunks remain valid. The last action.
     Failed(FetchError),
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum BanReason {
-    /// The node sent a chunk that failed verification.
-    WrongBytes,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]

@@ -320,11 +320,9 @@ fn a_bad_source_is_banned_once_and_never_used_again() {
     let (mut fetch, mut peers) = fetch(200, u64::MAX);
     fetch.handle(at(0), source(1, SourceTier::Lan), &mut peers);
     let bad = || FetchEvent::BadChunk { node: node(1) };
-    let why = BanReason::WrongBytes;
     let ban = FetchAction::Ban {
         node: node(1),
         time: BANNED_FOR,
-        why,
     };
     assert!(fetch.handle(at(1), bad(), &mut peers).contains(&ban));
     assert!(!fetch.handle(at(2), bad(), &mut peers).contains(&ban));

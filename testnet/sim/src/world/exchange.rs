@@ -346,7 +346,7 @@ impl SimulatedWorld {
                 let req = number(slot, request.number());
                 self.send_frame_to(at, node, Frame::Cancel { req });
             }
-            fetch::FetchAction::Ban { node, time, .. } => {
+            fetch::FetchAction::Ban { node, time } => {
                 if let Some(other) = self.index(node) {
                     self.check_blame(at, other, "wrong bytes");
                     self.ban(at, other, time);

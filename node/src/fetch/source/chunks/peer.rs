@@ -30,7 +30,8 @@ pub(super) struct TransferPeer {
     pub(super) have: Option<HeldSections>,
     /// Whether the peer could not send a chunk of those sections.
     pub(super) has_lost_chunk: bool,
-    scheduler_sync: SchedulerSyncState,
+    /// Whether the scheduler has yet to learn the latest `tier` and `have`.
+    has_changed: bool,
     /// The sections that the peer fetches from a far source, so that this node can get them from it instead. They are
     /// kept here until the scheduler is told.
     intent: Option<Vec<u32>>,
@@ -38,13 +39,6 @@ pub(super) struct TransferPeer {
     queried_at: Instant,
     /// When the peer last sent a chunk of this NAR, or else `queried_at`.
     pub(super) chunk_at: Instant,
-}
-
-/// Whether the scheduler has a peer's latest `tier` and `have`.
-#[derive(PartialEq)]
-enum SchedulerSyncState {
-    Stale,
-    Current,
 }
 
 impl TransferPeer {
@@ -57,7 +51,7 @@ impl TransferPeer {
             has_replied: false,
             have: None,
             has_lost_chunk: false,
-            scheduler_sync: SchedulerSyncState::Stale,
+            has_changed: true,
             intent: None,
             link,
             queried_at: Instant::now(),
@@ -67,13 +61,13 @@ impl TransferPeer {
 
     pub(super) fn set_tier(&mut self, tier: SourceTier) {
         if std::mem::replace(&mut self.tier, tier) != tier {
-            self.scheduler_sync = SchedulerSyncState::Stale;
+            self.has_changed = true;
         }
     }
 
     pub(super) fn set_have(&mut self, have: HeldSections) {
         self.have = Some(have);
-        self.scheduler_sync = SchedulerSyncState::Stale;
+        self.has_changed = true;
     }
 
     pub(super) fn set_intent(&mut self, sections: Vec<u32>) {
@@ -90,13 +84,12 @@ impl TransferPeer {
     /// The scheduler forgets a peer that reports `Nothing`. This one will soon have chunks, so it is announced again.
     fn resend_if_forgotten(&mut self) {
         if self.have == Some(HeldSections::Nothing) {
-            self.scheduler_sync = SchedulerSyncState::Stale;
+            self.has_changed = true;
         }
     }
 
     pub(super) fn has_updates(&self) -> bool {
-        self.have.is_some()
-            && (self.scheduler_sync == SchedulerSyncState::Stale || self.intent.is_some())
+        self.have.is_some() && (self.has_changed || self.intent.is_some())
     }
 
     /// Returns the events that update the scheduler of a NAR with `len` sections. The scheduler forgets a peer that has
@@ -108,7 +101,7 @@ impl TransferPeer {
         shares_work: bool,
     ) -> Vec<FetchEvent> {
         let mut events = Vec::new();
-        if self.scheduler_sync == SchedulerSyncState::Stale
+        if self.has_changed
             && let Some(mut have) = self.have.clone()
         {
             if have == HeldSections::Nothing && (shares_work || self.intent.is_some()) {
@@ -116,7 +109,7 @@ impl TransferPeer {
             }
             let tier = self.tier;
             events.push(FetchEvent::SourceAnnounced { node, tier, have });
-            self.scheduler_sync = SchedulerSyncState::Current;
+            self.has_changed = false;
         }
         if let Some(sections) = self.intent.take() {
             events.push(FetchEvent::Intent { node, sections });

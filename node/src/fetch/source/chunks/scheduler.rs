@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use attic_p2p::fetch::{
-    BanReason, FetchAction, FetchError, FetchEvent, FetchOptions, FetchScheduler, RequestId,
+    FetchAction, FetchError, FetchEvent, FetchOptions, FetchScheduler, RequestId,
 };
 use attic_p2p::peer_stats::DownloadUrgency;
 use attic_p2p::wire::{ChunkedNarId, RequestPriority};
@@ -285,13 +285,11 @@ impl ChunkScheduler {
                     self.calls.remove(&oldest);
                 }
             }
-            FetchAction::Ban { node, time, why } => match why {
-                BanReason::WrongBytes => {
-                    let why = "sent bytes that do not match the request";
-                    let exchange = &self.context.exchange;
-                    exchange.enforce_ban(node, time, BanCause::WrongBytes, why);
-                }
-            },
+            FetchAction::Ban { node, time } => {
+                let why = "sent bytes that do not match the request";
+                let exchange = &self.context.exchange;
+                exchange.enforce_ban(node, time, BanCause::WrongBytes, why);
+            }
             FetchAction::SectionComplete { section } => self.gained.push(section),
             FetchAction::Intent { sections } => self.intent = Some(sections),
             FetchAction::Done => self.outcome = Some(Ok(())),
