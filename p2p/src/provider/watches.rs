@@ -32,12 +32,7 @@ impl ProviderScheduler {
         };
         watches.insert(req, watch);
         self.watchers.entry(object).or_default().insert((peer, req));
-        self.look_up(PendingLookup::new(
-            peer,
-            req,
-            object,
-            RequestedContent::Have,
-        ));
+        self.look_up_sections(peer, req, object);
     }
 
     pub(super) fn unwatch(&mut self, peer: NodeId, req: RequestNumber, object: &ChunkedNarId) {
@@ -62,12 +57,7 @@ impl ProviderScheduler {
         let object = watch.object;
         // This node began to fetch the NAR during the lookup, so the result is out of date.
         if std::mem::take(&mut watch.is_stale) {
-            return self.look_up(PendingLookup::new(
-                peer,
-                req,
-                object,
-                RequestedContent::Have,
-            ));
+            return self.look_up_sections(peer, req, object);
         }
         watch.has_replied = true;
         let queued_sections = watch.queued_sections.take().unwrap_or_default();
@@ -90,12 +80,7 @@ impl ProviderScheduler {
                 watch.is_stale = watch.queued_sections.is_some();
                 if !watch.is_stale {
                     watch.queued_sections = Some(Vec::new());
-                    self.look_up(PendingLookup::new(
-                        peer,
-                        req,
-                        *object,
-                        RequestedContent::Have,
-                    ));
+                    self.look_up_sections(peer, req, *object);
                 }
             }
         }
@@ -141,6 +126,11 @@ impl ProviderScheduler {
         }
         self.intents
             .insert(object, (sections, now + INTENT_LIFETIME));
+    }
+
+    fn look_up_sections(&mut self, peer: NodeId, req: RequestNumber, object: ChunkedNarId) {
+        let lookup = PendingLookup::new(peer, req, object, RequestedContent::Have);
+        self.look_up(lookup);
     }
 
     fn send_new_sections(&mut self, peer: NodeId, req: RequestNumber, sections: &[u32]) {
