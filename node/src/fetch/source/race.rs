@@ -20,8 +20,10 @@ use url::Url;
 
 use crate::api::diagnosis::MissReason;
 use crate::caches::Cache;
+use crate::cluster::context::ClusterContext;
 use crate::cluster::member::Member;
 use crate::cluster::provenance::is_upstream;
+use crate::cluster::requests::finder::PathFinder;
 use crate::fetch::source::miss::Miss;
 use crate::fetch::source::public_caches::PublicCacheFinder;
 use crate::fetch::source::queue_positions::QueuePositions;
@@ -42,7 +44,8 @@ mod splice;
 
 /// Decides whether the members that have a requested path can race, and against which public cache or upstream.
 pub(crate) struct RaceSourceFinder {
-    member: Arc<Member>,
+    context: ClusterContext,
+    finder: Arc<PathFinder>,
     queues: Arc<QueuePositions>,
     upstreams: Arc<UpstreamSource>,
     public_caches: PublicCacheFinder,
@@ -60,7 +63,7 @@ type SpeedMeterKey = (Option<Url>, HolderDistance);
 
 impl RaceSourceFinder {
     pub(crate) fn new(
-        member: &Arc<Member>,
+        member: &Member,
         queues: Arc<QueuePositions>,
         upstreams: Arc<UpstreamSource>,
     ) -> Self {
@@ -69,7 +72,8 @@ impl RaceSourceFinder {
             public_caches: PublicCacheFinder::new(local, Arc::clone(&upstreams)),
             meters: Mutex::default(),
             served: Mutex::new(expiring_map(SERVED_FOR, SERVED_MAX)),
-            member: Arc::clone(member),
+            context: member.context.clone(),
+            finder: Arc::clone(&member.finder),
             queues,
             upstreams,
         }
@@ -130,7 +134,7 @@ impl RaceSourceFinder {
             .entry((public_cache.public_url().cloned(), distance))
             .or_insert_with(|| Arc::new(Mutex::new(SpeedMeter::new(distance, Instant::now()))));
         Some(RaceSides {
-            member: Arc::clone(&self.member),
+            context: self.context.clone(),
             queues: Arc::clone(&self.queues),
             members: Arc::clone(&path.nar),
             is_in_bucket: path.origin == Origin::S3,
@@ -155,13 +159,13 @@ impl RaceSourceFinder {
         if path.origin == Origin::S3 {
             return SourceTier::Origin;
         }
-        let tiers = self.member.context.source_tiers(&path.nar.members());
+        let tiers = self.context.source_tiers(&path.nar.members());
         let nearest = tiers.into_iter().map(|(_, tier)| tier).min();
         nearest.unwrap_or(SourceTier::Paused)
     }
 
     fn is_from_upstream(&self, cache: &Cache, info: &PathInfo) -> bool {
-        self.upstreams.has_any_for(cache) && is_upstream(&self.member.context.local, cache, info)
+        self.upstreams.has_any_for(cache) && is_upstream(&self.context.local, cache, info)
     }
 
     /// Records that a client on this machine has got the narinfo of a path.
@@ -223,7 +227,7 @@ impl RaceSourceFinder {
             Some(keys) => keys,
             None => {
                 let id = query.cache.settings.shared_as?;
-                let record = self.member.finder.find_announced(id, hash).await?;
+                let record = self.finder.find_announced(id, hash).await?;
                 self.public_caches.signing_keys_of(&record.info)
             }
         };
@@ -235,7 +239,7 @@ impl RaceSourceFinder {
         let Some(id) = cache.settings.shared_as else {
             return true;
         };
-        let view = self.member.context.view.clone();
+        let view = self.context.view.clone();
         blocking(move || view.is_barred_from_stores(id, &hash)).await
     }
 
@@ -245,10 +249,9 @@ impl RaceSourceFinder {
         let Some(id) = cache.settings.shared_as else {
             return true;
         };
-        let member = Arc::clone(&self.member);
+        let context = self.context.clone();
         let info = info.clone();
         blocking(move || {
-            let context = &member.context;
             context.view.is_barred_from_stores(id, info.path.hash())
                 || context.local.privacy.now().of_path(&info).excludes(id)
         })

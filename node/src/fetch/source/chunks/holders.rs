@@ -22,7 +22,7 @@ use crate::cluster::requests::delta_bases::{BaseCandidate, choose_base, find_can
 use crate::cluster::requests::finder::PathFinder;
 use crate::directory::events::{ClusterEvent, EventSubscription};
 use crate::fetch::download::chunk_map::ChunkMap;
-use crate::fetch::source::chunks::slow_holders::SlowHolderDetector;
+use crate::fetch::source::chunks::slow_holders::demote_slow_holders;
 use crate::fetch::source::deltas::DeltaDecoder;
 use crate::fetch::source::queue_positions::QueuePositions;
 use crate::sys::task::blocking;
@@ -83,7 +83,7 @@ pub(crate) trait HolderLookup: Send + Sync + 'static {
 /// Looks up the holders of a NAR in the cluster's directory.
 pub(crate) struct ClusterHolders {
     context: ClusterContext,
-    slow_holders: SlowHolderDetector,
+    queues: Arc<QueuePositions>,
     finder: Arc<PathFinder>,
     /// Decides which caches are entitled to a NAR's bytes, so that shared chunks cannot leak private data.
     provenance: Arc<NarProvenance>,
@@ -93,7 +93,7 @@ impl ClusterHolders {
     pub(crate) fn new(member: &Member, queues: Arc<QueuePositions>) -> Self {
         Self {
             context: member.context.clone(),
-            slow_holders: SlowHolderDetector::new(member.context.clone(), queues),
+            queues,
             finder: Arc::clone(&member.finder),
             provenance: Arc::clone(&member.provenance),
         }
@@ -144,7 +144,7 @@ impl HolderLookup for ClusterHolders {
             self.context.network.request_connection(others);
         }
         let mut sources = self.context.source_tiers(&self.finder.holders(&nar.nar));
-        self.slow_holders.adjust_tiers(&mut sources);
+        demote_slow_holders(&self.context, &self.queues, &mut sources);
         if self.readable_bucket().is_some() {
             sources.push((BUCKET, SourceTier::Origin));
         }

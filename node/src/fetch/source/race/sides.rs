@@ -11,8 +11,8 @@ use attic_store::{NarHash, StorePathHash};
 use parking_lot::Mutex;
 
 use crate::caches::Cache;
+use crate::cluster::context::ClusterContext;
 use crate::cluster::exchange::speed_test_queue::SpeedTestPosition;
-use crate::cluster::member::Member;
 use crate::fetch::download::remote::RemoteNar;
 use crate::fetch::source::RemotePath;
 use crate::fetch::source::miss::Miss;
@@ -25,7 +25,7 @@ use crate::fetch::source::upstream::transfer::DelegationPolicy;
 
 /// Describes both sides of a race, with the speed meter that compares them. The `RaceSourceFinder` creates it.
 pub(crate) struct RaceSides {
-    pub(super) member: Arc<Member>,
+    pub(super) context: ClusterContext,
     pub(super) queues: Arc<QueuePositions>,
     pub(super) members: Arc<dyn RemoteNar>,
     /// Whether the members' side reads the bucket, and so depends on no particular holder.
@@ -58,7 +58,7 @@ impl RaceSides {
 
     /// Returns whether no holder has sent anything for [`SILENT_AFTER`], of this NAR or of any other.
     pub(super) fn are_members_silent(&self) -> bool {
-        let network = &self.member.context.network;
+        let network = &self.context.network;
         let mut holders = self.members.members().into_iter();
         !self.is_in_bucket && holders.all(|holder| network.link(holder).silence() >= SILENT_AFTER)
     }
@@ -89,7 +89,7 @@ impl RaceSides {
 
     /// Returns this node's position in the longest queue of the nearest holders.
     fn queue_position(&self) -> SpeedTestPosition {
-        let mut holders = self.member.context.source_tiers(&self.members.members());
+        let mut holders = self.context.source_tiers(&self.members.members());
         holders.retain(|(_, tier)| tier.is_local());
         holders.sort_by_key(|(_, tier)| *tier);
         holders.truncate(HOLDERS_QUERIED_MAX);
