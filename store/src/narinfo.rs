@@ -177,10 +177,13 @@ impl PathInfo {
 /// The NAR compressions that both the node and every client since Nix 2.4 can decode.
 ///
 /// **Shape** the name in JSON, the variant index in postcard, so add new variants at the end.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(
+    Debug, Default, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
 #[serde(rename_all = "lowercase")]
 pub enum Compression {
     /// The plain NAR.
+    #[default]
     None,
     Zstd,
     /// LZMA2 in an xz container.

@@ -40,7 +40,7 @@ pub(crate) struct DownloadClient {
 type FetchResult<T> = Result<T, FetchError>;
 
 /// How far a download has come, and what identifies its file, so that another request can continue it.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct ResumeState {
     /// The bytes already received, before any decoding. The caller advances this.
     pub(crate) offset: u64,
@@ -52,21 +52,19 @@ pub(crate) struct ResumeState {
     len: Option<u64>,
 }
 
-impl Default for ResumeState {
-    fn default() -> Self {
-        Self {
-            offset: 0,
-            encoding: Compression::None,
-            etag: None,
-            len: None,
-        }
-    }
-}
-
 pub(crate) struct DownloadBody {
     pub(crate) body: Incoming,
-    /// The bytes at the start of `body` that were received before, and that the caller must skip.
-    pub(crate) skip: u64,
+    /// The bytes at the start of `body` that were received before.
+    skip: u64,
+}
+
+impl DownloadBody {
+    /// Returns the bytes of the next `part` that were not received before, which may be none.
+    pub(crate) fn new_bytes(&mut self, mut part: Bytes) -> Bytes {
+        let skipped = self.skip.min(part.len() as u64);
+        self.skip -= skipped;
+        part.split_off(skipped as usize)
+    }
 }
 
 impl DownloadClient {

@@ -23,7 +23,6 @@ use std::time::Duration;
 
 use attic_store::http_client::ProxySettings;
 use bytes::{Buf, Bytes};
-use hyper::body::Incoming;
 use rustls::ClientConfig;
 use thiserror::Error;
 use tokio::runtime::Handle;
@@ -31,7 +30,7 @@ use tokio::time::sleep;
 use url::Url;
 
 use crate::sys::decode::decompress;
-use crate::sys::http_client::{DownloadClient, FetchError, ResumeState, RetryState};
+use crate::sys::http_client::{DownloadBody, DownloadClient, FetchError, ResumeState, RetryState};
 
 /// An HTTP client. Cheap to clone; clones share connections.
 #[derive(Clone, Debug)]
@@ -103,7 +102,7 @@ struct RawDownload {
     url: Url,
     runtime: Handle,
     resume: ResumeState,
-    body: Option<Incoming>,
+    body: Option<DownloadBody>,
     /// Bytes received but not yet read.
     part: Bytes,
 }
@@ -145,19 +144,12 @@ impl RawDownload {
 
     /// Reads the next bytes, and sends a request first if none is open. A server may resend bytes, which are skipped.
     async fn attempt(&mut self) -> Result<Bytes, FetchError> {
-        let mut skip = 0;
-        let body = match &mut self.body {
-            Some(body) => body,
-            none => {
-                let opened = self.client.open(&self.url, &mut self.resume).await?;
-                skip = opened.skip;
-                none.insert(opened.body)
-            }
+        let opened = match &mut self.body {
+            Some(opened) => opened,
+            none => none.insert(self.client.open(&self.url, &mut self.resume).await?),
         };
-        while let Some(mut part) = self.client.next_part(body).await? {
-            let skipped = skip.min(part.len() as u64);
-            skip -= skipped;
-            let part = part.split_off(skipped as usize);
+        while let Some(part) = self.client.next_part(&mut opened.body).await? {
+            let part = opened.new_bytes(part);
             if !part.is_empty() {
                 self.resume.offset += part.len() as u64;
                 return Ok(part);

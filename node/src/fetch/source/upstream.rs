@@ -97,24 +97,16 @@ impl Worker for UpstreamPriorityFetcher {
 impl UpstreamSource {
     /// Creates the source, without sending a request. `metrics` are in the order of the configured upstreams.
     pub(crate) fn new(local: &LocalNode, metrics: Vec<UpstreamMetrics>) -> Self {
-        let lookups = Arc::new(NarinfoLookups::new(
-            &local.config,
-            local.config.upstreams.iter().cloned().zip(metrics),
-        ));
+        let upstreams = local.config.upstreams.iter().cloned().zip(metrics);
         let permits = || DownloadPermits::new(local.config.pull_through.downloads_max);
-        Self {
-            context: Arc::new(UpstreamContext {
-                lookups: Arc::clone(&lookups),
-                publisher: local.publisher.clone(),
-                delegates: ClusterSlot::default(),
-                direct_permits: permits(),
-                delegated_permits: permits(),
-                keeps_nars: true,
-            }),
-            blob_memory: Semaphore::new(BLOB_MEMORY_MAX),
-            _stop: lookups.stop.clone().drop_guard(),
-            lookups,
-        }
+        Self::from_context(UpstreamContext {
+            lookups: Arc::new(NarinfoLookups::new(&local.config, upstreams)),
+            publisher: local.publisher.clone(),
+            delegates: ClusterSlot::default(),
+            direct_permits: permits(),
+            delegated_permits: permits(),
+            keeps_nars: true,
+        })
     }
 
     /// Creates the source that reads a public cache for `cache`. It shares the limits on downloads with `self`.
@@ -145,19 +137,22 @@ impl UpstreamSource {
         // need not pause the public cache.
         lookups.deadline = PUBLIC_TIMEOUT;
         lookups.closing = self.lookups.closing.clone();
-        let lookups = Arc::new(lookups);
+        Self::from_context(UpstreamContext {
+            lookups: Arc::new(lookups),
+            publisher: local.publisher.clone(),
+            delegates: ClusterSlot::default(),
+            direct_permits: self.context.direct_permits.clone(),
+            delegated_permits: self.context.delegated_permits.clone(),
+            keeps_nars: false,
+        })
+    }
+
+    fn from_context(context: UpstreamContext) -> Self {
         Self {
-            context: Arc::new(UpstreamContext {
-                lookups: Arc::clone(&lookups),
-                publisher: local.publisher.clone(),
-                delegates: ClusterSlot::default(),
-                direct_permits: self.context.direct_permits.clone(),
-                delegated_permits: self.context.delegated_permits.clone(),
-                keeps_nars: false,
-            }),
+            lookups: Arc::clone(&context.lookups),
             blob_memory: Semaphore::new(BLOB_MEMORY_MAX),
-            _stop: lookups.stop.clone().drop_guard(),
-            lookups,
+            _stop: context.lookups.stop.clone().drop_guard(),
+            context: Arc::new(context),
         }
     }
 

@@ -417,18 +417,14 @@ impl BodyForwarder {
     async fn download_rest(&self, resume: &mut ResumeState) -> Result<(), FetchError> {
         let upstream = &self.lookups.upstreams[self.narinfo.upstream];
         let client = &upstream.client;
-        let opened = client.open(&self.narinfo.url, resume).await?;
-        let mut skip = opened.skip;
+        let mut opened = client.open(&self.narinfo.url, resume).await?;
         let mut has_delivered = false;
         // This stops an endless response. A compressed NAR is hardly longer than a plain one.
         let len_max = self.narinfo.info.nar_size.saturating_mul(2) + LEN_SLACK;
-        let mut body = opened.body;
-        while let Some(mut part) = client.next_part(&mut body).await? {
+        while let Some(part) = client.next_part(&mut opened.body).await? {
             let len = part.len() as u64;
             self.control.wire_bytes.fetch_add(len, Ordering::Relaxed);
-            let skipped = skip.min(len);
-            skip -= skipped;
-            let part = part.split_off(skipped as usize);
+            let part = opened.new_bytes(part);
             upstream.metrics.bytes.inc_by(part.len() as u64);
             resume.offset += part.len() as u64;
             if resume.offset > len_max {
