@@ -30,6 +30,11 @@ pub trait NixStoreReader {
 
     fn store_dir(&self) -> StoreDir;
 
+    /// Parses a full path. `None` unless it is a path of this store.
+    fn parse_path(&self, path: &str) -> Option<StorePath> {
+        StorePath::parse_full(&self.store_dir(), path).ok()
+    }
+
     fn derivation(&self, path: &StorePath) -> Option<String>;
 
     /// Where a path's files are in the file system.

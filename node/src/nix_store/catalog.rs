@@ -82,7 +82,7 @@ impl NixStoreReader for ValidPathCatalog {
     }
 
     fn location(&self, path: &StorePath) -> PathBuf {
-        Self::location(self, path)
+        self.root.join(format!("nix/store/{path}"))
     }
 
     fn log_dir(&self) -> PathBuf {
@@ -116,10 +116,6 @@ impl ValidPathCatalog {
             session: Mutex::new(DaemonSession::new(root.join(SOCKET))),
             final_entries: Mutex::default(),
         }
-    }
-
-    pub(super) fn location(&self, path: &StorePath) -> PathBuf {
-        self.root.join(format!("nix/store/{path}"))
     }
 
     pub(super) fn version(&self) -> CatalogVersion {
@@ -222,16 +218,8 @@ impl ValidPathCatalog {
         self.session.lock().protect(path.full(&StoreDir::default()));
     }
 
-    pub(super) fn is_denied_by_daemon(&self) -> bool {
-        self.session.lock().is_denied()
-    }
-
-    pub(super) fn close_idle_session(&self) {
-        self.session.lock().close_if_idle();
-    }
-
-    pub(super) fn release_session(&self) {
-        self.session.lock().release();
+    pub(super) fn session(&self) -> MutexGuard<'_, DaemonSession> {
+        self.session.lock()
     }
 
     fn read<T>(&self, query: impl FnOnce(&Connection) -> rusqlite::Result<T>) -> io::Result<T> {

@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use attic_store::chunker::Chunker;
 use attic_store::delta::{BaseRegion, scaled_region};
+use attic_store::nix_store_reader::NixStoreReader;
 use attic_store::{ChunkId, PathInfo, StorePath, StorePathHash};
 use parking_lot::{Condvar, Mutex};
 use serde::{Deserialize, Serialize};

@@ -27,7 +27,7 @@ impl LocalNixStore {
             self.run_periodic_checks();
         }
         if !self.is_shared() {
-            self.catalog.release_session();
+            self.catalog.session().release();
             return;
         }
         // `is_paused` means the break after each scan, which limits the processor's load, not a pause of the sharing.
@@ -35,7 +35,7 @@ impl LocalNixStore {
             self.rebuild_inventory(&mut scan, caches);
         }
         self.count_offered_builds(&mut scan.build_count, caches);
-        self.catalog.close_idle_session();
+        self.catalog.session().close_if_idle();
     }
 
     /// Runs the pause command, and records for the status whether the Nix daemon refuses this user.
@@ -43,7 +43,7 @@ impl LocalNixStore {
         if let Some(command) = &self.config.pause_when {
             self.switch.run_pause_command(command);
         }
-        let shut_out = self.is_shared() && self.catalog.is_denied_by_daemon();
+        let shut_out = self.is_shared() && self.catalog.session().is_denied();
         self.errors.lock().shut_out = shut_out;
     }
 

@@ -177,11 +177,9 @@ impl<'a, S: NixStoreReader> PathClassifier<'a, S> {
 
     fn input_derivations(&self, derivation: &str) -> Vec<StorePath> {
         let inputs = inputs(derivation).into_iter();
-        inputs.filter_map(|(path, _)| self.parse(path)).collect()
-    }
-
-    fn parse(&self, path: &str) -> Option<StorePath> {
-        StorePath::parse_full(&self.store.store_dir(), path).ok()
+        inputs
+            .filter_map(|(path, _)| self.store.parse_path(path))
+            .collect()
     }
 }
 

@@ -100,14 +100,14 @@ impl<'a, S: NixStoreReader> PackageDetector<'a, S> {
 
     /// The sources of a derivation, and the downloads among its inputs.
     fn direct_inputs(&self, derivation: &str) -> BTreeSet<StorePath> {
-        let source_paths = sources(derivation).filter_map(|path| self.parse(path));
+        let source_paths = sources(derivation).filter_map(|path| self.store.parse_path(path));
         let mut paths: BTreeSet<StorePath> = source_paths.collect();
         for (input, _) in inputs(derivation) {
-            if let Some(input) = self.parse(input)
+            if let Some(input) = self.store.parse_path(input)
                 && let Some(text) = self.store.derivation(&input)
                 && let Some(output) = fixed_output_path(&text)
             {
-                paths.extend(self.parse(output));
+                paths.extend(self.store.parse_path(output));
             }
         }
         paths
@@ -120,7 +120,7 @@ impl<'a, S: NixStoreReader> PackageDetector<'a, S> {
             // The name of an output begins with that of its derivation, so few have to be read.
             let text = input_derivations
                 .into_iter()
-                .filter_map(|(input, _)| self.parse(input))
+                .filter_map(|(input, _)| self.store.parse_path(input))
                 .filter(|input| {
                     path.name()
                         .starts_with(input.name().trim_end_matches(".drv"))
@@ -161,10 +161,6 @@ impl<'a, S: NixStoreReader> PackageDetector<'a, S> {
             .strip_prefix('/')?;
         let (name, subpath) = in_store.split_once('/').unwrap_or((in_store, ""));
         Some((name.parse().ok()?, subpath.trim_start_matches('/')))
-    }
-
-    fn parse(&self, path: &str) -> Option<StorePath> {
-        StorePath::parse_full(&self.store.store_dir(), path).ok()
     }
 }
 
