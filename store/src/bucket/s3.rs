@@ -40,7 +40,7 @@ use limiter::{ConcurrencyLimiter, RequestPermit};
 use options::build_client;
 use response::{check_range, complete_truncated_error, content_length, declared_len, read_body};
 use tokio::time::{sleep, timeout, timeout_at};
-use uplink::UplinkMeter;
+use uplink::upload_speed;
 
 use super::{
     Bucket, BucketCounters, BucketError, BucketFuture, BucketHealth, BucketOp, ListPage,
@@ -69,7 +69,6 @@ pub struct S3Bucket {
 #[derive(Debug)]
 struct S3ClientState {
     breaker: CircuitBreaker,
-    uplink: UplinkMeter,
     /// The reason reported while the breaker is open.
     outage_reason: String,
     counters: BucketCounters,
@@ -99,7 +98,6 @@ impl S3Bucket {
             clock,
             state: Mutex::new(S3ClientState {
                 breaker: CircuitBreaker::new(BREAKER),
-                uplink: UplinkMeter::default(),
                 outage_reason: String::new(),
                 counters: BucketCounters::default(),
                 health: BucketHealth::default(),
@@ -208,7 +206,7 @@ impl S3Bucket {
         let began = self.begin_attempt(operation)?;
         let left = deadline.saturating_duration_since(began);
         let speed = match operation {
-            BucketOp::Put => self.state.lock().uplink.bytes_per_second(),
+            BucketOp::Put => self.state.lock().health.upload_bytes_per_second,
             _ => None,
         };
         let time = self.options.policy.attempt_time(bytes, speed).min(left);
@@ -419,8 +417,9 @@ impl Bucket for S3Bucket {
             let request = || self.put_once(target, body.clone());
             let sent = self.with_retries(target, len as u64, request).await;
             let mut state = self.state.lock();
-            let took = sent.inspect_err(|_| state.uplink.reset())?;
-            state.uplink.record_upload(len, took);
+            // A failure discards the last measurement, since the link may have changed.
+            let last_speed = state.health.upload_bytes_per_second.take();
+            state.health.upload_bytes_per_second = upload_speed(len, sent?).or(last_speed);
             state.counters.put.bytes += len as u64;
             Ok(())
         })
@@ -498,7 +497,6 @@ impl Bucket for S3Bucket {
         BucketHealth {
             breaker_open_until: state.breaker.open_until().map(on_clock),
             clock_ahead_seconds: self.clock.ahead_seconds(),
-            upload_bytes_per_second: state.uplink.bytes_per_second(),
             ..state.health.clone()
         }
     }

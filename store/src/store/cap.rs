@@ -11,7 +11,7 @@ use std::{fs, io};
 use rustix::fs::statvfs;
 
 use crate::cap_thresholds::CapThreshold;
-use crate::error::{IoContext, Result, StoreError};
+use crate::error::{IoContext, Result, StoreError, is_disk_full};
 use crate::store::Store;
 use crate::store::inner::StoreInner;
 
@@ -88,7 +88,7 @@ impl Store {
     /// Runs `write`, and if the disk is full, releases the emergency space and runs it again. It is meant for small
     /// files outside the store that must be written before data can be removed.
     pub fn with_emergency_space<T>(&self, write: impl FnMut() -> io::Result<T>) -> io::Result<T> {
-        self.inner.emergency_space.retry_io_if_disk_full(write)
+        self.inner.emergency_space.retry_if(write, is_disk_full)
     }
 
     /// The bytes by which the store exceeds a threshold of its size cap.

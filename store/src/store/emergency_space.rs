@@ -4,14 +4,14 @@
 //! deleted to provide it on a full disk, and recreated when there is space again.
 
 use std::fmt::Display;
+use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::{fs, io};
 
 use rustix::fs::{FallocateFlags, fallocate};
 
-use crate::error::{Result, StoreError, is_disk_full};
+use crate::error::{Result, StoreError};
 
 /// A preallocated file of up to `len` bytes.
 pub(crate) struct EmergencySpaceFile {
@@ -69,15 +69,7 @@ impl EmergencySpaceFile {
         self.retry_if(work, |error| matches!(error, StoreError::NoSpace { .. }))
     }
 
-    /// Like [`retry_if_disk_full`](Self::retry_if_disk_full), for a write outside the store.
-    pub(super) fn retry_io_if_disk_full<T>(
-        &self,
-        write: impl FnMut() -> io::Result<T>,
-    ) -> io::Result<T> {
-        self.retry_if(write, is_disk_full)
-    }
-
-    fn retry_if<T, E: Display>(
+    pub(super) fn retry_if<T, E: Display>(
         &self,
         mut work: impl FnMut() -> Result<T, E>,
         is_out_of_space: impl Fn(&E) -> bool,

@@ -2,30 +2,10 @@
 
 use std::time::Duration;
 
-#[derive(Debug, Default)]
-pub(super) struct UplinkMeter {
-    bytes_per_second: Option<u64>,
-}
-
-impl UplinkMeter {
-    /// Records a successful upload. Small uploads are ignored because latency dominates them.
-    pub(super) fn record_upload(&mut self, len: usize, took: Duration) {
-        if len >= MEASURED_LEN_MIN {
-            let millis = took.as_millis().max(1);
-            let speed = len as u128 * 1000 / millis;
-            self.bytes_per_second = Some(u64::try_from(speed).unwrap_or(u64::MAX));
-        }
-    }
-
-    /// Discards the measurement after a failed upload, since the link may have changed.
-    pub(super) fn reset(&mut self) {
-        self.bytes_per_second = None;
-    }
-
-    /// The last measured speed. `None` initially and after a failure.
-    pub(super) fn bytes_per_second(&self) -> Option<u64> {
-        self.bytes_per_second
-    }
+/// The speed of an upload, in bytes a second. `None` for a small one, because latency dominates it.
+pub(super) fn upload_speed(len: usize, took: Duration) -> Option<u64> {
+    let speed = len as u128 * 1000 / took.as_millis().max(1);
+    (len >= MEASURED_LEN_MIN).then(|| u64::try_from(speed).unwrap_or(u64::MAX))
 }
 
 /// The smallest upload that is measured, in bytes.
@@ -36,16 +16,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn large_uploads_set_the_speed_and_failures_reset_it() {
-        let mut uplink = UplinkMeter::default();
-        uplink.record_upload(300, Duration::from_millis(40));
-        assert_eq!(uplink.bytes_per_second(), None);
-        uplink.record_upload(1_000_000, Duration::from_secs(10));
-        uplink.record_upload(300, Duration::from_millis(40));
-        assert_eq!(uplink.bytes_per_second(), Some(100_000));
-        uplink.record_upload(1_000_000, Duration::ZERO);
-        assert_eq!(uplink.bytes_per_second(), Some(1_000_000_000));
-        uplink.reset();
-        assert_eq!(uplink.bytes_per_second(), None);
+    fn only_large_uploads_are_measured() {
+        let speed = |len, millis| upload_speed(len, Duration::from_millis(millis));
+        assert_eq!(speed(300, 40), None);
+        assert_eq!(speed(1_000_000, 10_000), Some(100_000));
+        assert_eq!(speed(1_000_000, 0), Some(1_000_000_000));
     }
 }
