@@ -131,10 +131,6 @@ struct PendingRead {
 }
 
 impl ProviderScheduler {
-    pub fn new() -> Self {
-        Self::default()
-    }
-
     /// Handles an event and returns the actions to run, in order.
     pub fn handle(&mut self, now: Duration, event: ProviderEvent) -> Vec<ProviderAction> {
         match event {

@@ -109,10 +109,6 @@ pub struct FrameDecoder {
 }
 
 impl FrameDecoder {
-    pub fn new() -> Self {
-        Self::default()
-    }
-
     /// Appends the chunk of `raw_len` bytes that `frame` holds to `out`.
     ///
     /// Never writes more than `raw_len` bytes, whatever the frame claims. After an error, `out` is as it was.
@@ -229,7 +225,9 @@ mod tests {
         let frame = FrameEncoder::new().encode(chunk).expect("encodes");
         assert!(frame.len() <= frame_len_max(chunk.len()));
         assert_eq!(
-            FrameDecoder::new().decode(&frame, chunk.len()).as_deref(),
+            FrameDecoder::default()
+                .decode(&frame, chunk.len())
+                .as_deref(),
             Ok(chunk)
         );
         assert_eq!(
@@ -247,7 +245,7 @@ mod tests {
                 .encode(&chunk)
                 .expect("encodes");
             assert_eq!(frame.len(), frame_len_max(len));
-            let decoded = FrameDecoder::new().decode(&frame, len);
+            let decoded = FrameDecoder::default().decode(&frame, len);
             assert_eq!(decoded.as_ref(), Ok(&chunk));
         }
     }
@@ -282,7 +280,7 @@ mod tests {
     fn frames_with_wrong_lengths_are_refused() {
         let chunk = vec![7u8; 5_000];
         let frame = FrameEncoder::new().encode(&chunk).expect("encodes");
-        let mut decoder = FrameDecoder::new();
+        let mut decoder = FrameDecoder::default();
         let corrupt = |raw_len| Err(FrameError::Corrupt { raw_len });
         let cut = &frame[..frame.len() - 1];
         let twice = frame.repeat(2);
@@ -321,7 +319,7 @@ mod tests {
         fn any_bytes_decode_or_fail_cleanly(
             frame in proptest::collection::vec(any::<u8>(), 0..300), raw_len in 0usize..10_000,
         ) {
-            let _ = FrameDecoder::new().decode(&frame, raw_len);
+            let _ = FrameDecoder::default().decode(&frame, raw_len);
         }
     }
 

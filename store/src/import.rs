@@ -493,7 +493,7 @@ impl StoreInner {
     /// The bytes that [`store_small_object`](Self::store_small_object) stored; `None` if a chunk is gone.
     pub(crate) fn read_small(&self, ids: impl Iterator<Item = ChunkId>) -> Result<Option<Vec<u8>>> {
         let lease = self.lease();
-        let mut decoder = frame::FrameDecoder::new();
+        let mut decoder = frame::FrameDecoder::default();
         let mut out = Vec::new();
         'chunks: for id in ids {
             // If this copy is damaged or a collection just moved it, try another.

@@ -155,7 +155,7 @@ impl StoreInner {
         scan: &mut PackScanResult,
         report: &mut VerifyReport,
     ) -> Result<()> {
-        let mut decoder = FrameDecoder::new();
+        let mut decoder = FrameDecoder::default();
         let contents = read_contents(pack)?;
         report.packs += 1;
         report.bytes += contents.len;
@@ -217,7 +217,7 @@ impl StoreInner {
             return Ok(false);
         };
         let lease = self.lease();
-        let mut decoder = FrameDecoder::new();
+        let mut decoder = FrameDecoder::default();
         let mut digest = Sha256::default();
         let mut chunk = Vec::new();
         for entry in manifest.chunks() {

@@ -73,7 +73,7 @@ impl ChunkServerHandle {
             inbox,
             report,
             epoch: Instant::now(),
-            scheduler: ProviderScheduler::new(),
+            scheduler: ProviderScheduler::default(),
             clients: BTreeMap::new(),
             next_stream: 0,
             tasks: JoinSet::new(),

@@ -315,7 +315,7 @@ struct RequesterStream {
 impl RequesterStream {
     async fn greet(stream: BulkStream) -> Self {
         let (sender, receiver) = stream.split();
-        let decoder = WireDecoder::new();
+        let decoder = WireDecoder::default();
         let mut requester = Self {
             sender,
             receiver,

@@ -22,7 +22,7 @@ fuzz_target!(|bytes: &[u8]| {
 
 /// The frames up to the first error, and the error.
 fn decode(part_len: usize, bytes: &[u8]) -> (Vec<Frame>, Option<FrameDecodeError>) {
-    let mut decoder = WireDecoder::new();
+    let mut decoder = WireDecoder::default();
     let mut frames = Vec::new();
     for part in bytes.chunks(part_len.max(1)) {
         decoder.feed(part);

@@ -23,7 +23,7 @@ fuzz_target!(|input: &[u8]| {
             continue;
         };
         let peer = NodeId::from_bytes([first % 2; 32]);
-        let mut decoder = WireDecoder::new();
+        let mut decoder = WireDecoder::default();
         decoder.feed(bytes);
         while let Ok(Some(frame)) = decoder.next() {
             harness.step(number, ProviderEvent::Frame { peer, frame });
@@ -48,7 +48,7 @@ impl ProviderHarness {
     fn new() -> ProviderHarness {
         let layout = NarLayout::new([CHUNK_LEN; CHUNKS]).expect("the layout is valid");
         ProviderHarness {
-            provider: ProviderScheduler::new(),
+            provider: ProviderScheduler::default(),
             layout: Arc::new(layout),
             waiting: Vec::new(),
         }

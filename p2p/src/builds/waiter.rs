@@ -22,7 +22,7 @@ pub enum BuildDecision {
 }
 
 /// Tracks which remote builds one Nix command is waiting for, and which members have let it down.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct BuildWaiter {
     limit: Duration,
     waits: BTreeMap<BuildId, ActiveWait>,
@@ -46,10 +46,7 @@ impl BuildWaiter {
     pub fn new(limit: Duration) -> Self {
         Self {
             limit,
-            waits: BTreeMap::new(),
-            given_up: BTreeSet::new(),
-            unreliable: BTreeSet::new(),
-            failed_to_deliver: BTreeSet::new(),
+            ..Self::default()
         }
     }
 

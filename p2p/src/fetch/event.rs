@@ -39,19 +39,9 @@ impl SourceTier {
     }
 }
 
+/// A request's sequence number, counting up from 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct RequestId(pub(super) u32);
-
-impl RequestId {
-    pub const fn from_number(number: u32) -> Self {
-        Self(number)
-    }
-
-    /// The request's sequence number, counting up from 0.
-    pub const fn number(self) -> u32 {
-        self.0
-    }
-}
+pub struct RequestId(pub u32);
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FetchEvent {

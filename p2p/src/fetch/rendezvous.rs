@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 /// The result of rendezvous hashing, by which all nodes of the crowd compute the same ranks without any messages.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct RendezvousRanking {
     /// When a member of the crowd last got a scarce section, or a source was added or changed.
     pub(super) progressed_at: Duration,
@@ -25,10 +25,7 @@ impl RendezvousRanking {
         Self {
             progressed_at: now,
             sources_version: u64::MAX,
-            ranks: Vec::new(),
-            rank_max: None,
-            has_own_section: false,
-            shares_line: false,
+            ..Self::default()
         }
     }
 }

@@ -59,7 +59,7 @@ struct ProviderWithStore {
 impl ProviderWithStore {
     fn new(chunks: usize) -> Self {
         Self {
-            provider: ProviderScheduler::new(),
+            provider: ProviderScheduler::default(),
             layout: Arc::new(NarLayout::new(vec![CHUNK_LEN; chunks]).unwrap()),
             now: Duration::ZERO,
             sent: Vec::new(),

@@ -21,10 +21,6 @@ pub struct WireDecoder {
 }
 
 impl WireDecoder {
-    pub fn new() -> Self {
-        Self::default()
-    }
-
     pub fn feed(&mut self, bytes: &[u8]) {
         if self.failure.is_some() {
             return;

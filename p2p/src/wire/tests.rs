@@ -141,7 +141,7 @@ fn frame() -> impl Strategy<Value = Frame> {
 
 /// Everything the decoder makes of `bytes`, fed in pieces of `step`.
 fn decode(bytes: &[u8], step: usize) -> Result<Vec<Frame>, FrameDecodeError> {
-    let mut decoder = WireDecoder::new();
+    let mut decoder = WireDecoder::default();
     let mut frames = Vec::new();
     for piece in bytes.chunks(step) {
         decoder.feed(piece);
@@ -205,7 +205,7 @@ fn a_length_is_refused_before_its_bytes_arrive() {
 
 #[test]
 fn decoder_errors_are_permanent() {
-    let mut decoder = WireDecoder::new();
+    let mut decoder = WireDecoder::default();
     decoder.feed(&header(kind::CANCEL, 1));
     assert!(decoder.next().is_err());
     decoder.feed(&Frame::Cancel { req: 1 }.encode().to_vec());

@@ -795,7 +795,7 @@ fn golden_frames() {
     let retry = Duration::from_millis(250);
     let nodes = vec![NodeId::from_bytes([1; 32]), NodeId::from_bytes([2; 32])];
     let decode = |bytes: &[u8]| {
-        let mut decoder = WireDecoder::new();
+        let mut decoder = WireDecoder::default();
         decoder.feed(bytes);
         decoder.next().transpose().ok_or(None)?.map_err(Some)
     };

@@ -199,7 +199,7 @@ pub fn is_manifest(key: &[u8; 32], bytes: &[u8]) -> bool {
 
 /// Decompresses a frame and checks that it is chunk `id`.
 pub fn is_frame_of_chunk(id: &ChunkId, raw_len: u32, bytes: &[u8]) -> bool {
-    let chunk = frame::FrameDecoder::new().decode(bytes, raw_len as usize);
+    let chunk = frame::FrameDecoder::default().decode(bytes, raw_len as usize);
     chunk.is_ok_and(|chunk| ChunkId::of(&chunk) == *id)
 }
 

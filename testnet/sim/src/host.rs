@@ -192,7 +192,7 @@ impl SimulatedHost {
             open_requests: BTreeMap::new(),
             wake: None,
             was_starting: true,
-            provider: ProviderScheduler::new(),
+            provider: ProviderScheduler::default(),
             sweeping: false,
             peers: PeerTable::default(),
             observed_at: Duration::ZERO,
@@ -254,7 +254,7 @@ impl SimulatedHost {
         self.pending_requests.clear();
         self.open_requests.clear();
         self.wake = None;
-        self.provider = ProviderScheduler::new();
+        self.provider = ProviderScheduler::default();
         self.sweeping = false;
         self.peers = PeerTable::default();
         let interrupted = std::mem::take(&mut self.downloads).into_keys();

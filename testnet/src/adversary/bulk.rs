@@ -195,7 +195,7 @@ impl FrameStream {
         FrameStream {
             sender,
             receiver,
-            decoder: WireDecoder::new(),
+            decoder: WireDecoder::default(),
         }
     }
 

@@ -34,7 +34,7 @@ impl FrameReader {
     pub(crate) fn new(receiver: BulkReceiver, cluster: ClusterId) -> Self {
         Self {
             receiver,
-            decoder: WireDecoder::new(),
+            decoder: WireDecoder::default(),
             cluster,
             is_greeted: false,
         }

@@ -333,7 +333,7 @@ impl SimulatedWorld {
                 deadline,
             } => {
                 let frame = Frame::Get {
-                    req: number(slot, request.number()),
+                    req: number(slot, request.0),
                     object,
                     base: has_base.then(|| base_of(&self.content.nars[nar], &ranges)),
                     ranges,
@@ -343,7 +343,7 @@ impl SimulatedWorld {
                 self.send_frame_to(at, node, frame);
             }
             fetch::FetchAction::Cancel { node, request } => {
-                let req = number(slot, request.number());
+                let req = number(slot, request.0);
                 self.send_frame_to(at, node, Frame::Cancel { req });
             }
             fetch::FetchAction::Ban { node, time } => {
@@ -469,7 +469,7 @@ pub(crate) fn slot(req: u32) -> usize {
 }
 
 fn request(req: u32) -> RequestId {
-    RequestId::from_number(req & HAVE)
+    RequestId(req & HAVE)
 }
 
 const REQUEST_BITS: u32 = 18;

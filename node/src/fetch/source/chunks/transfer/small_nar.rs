@@ -129,7 +129,7 @@ impl RunningChunkTransfer {
             return (chunk == expected).then_some(UncheckedFrame {
                 node,
                 // No scheduler has made this request, so any id will do.
-                request: RequestId::from_number(0),
+                request: RequestId(0),
                 chunk,
                 frame: bytes,
             });
