@@ -32,8 +32,7 @@ impl Store {
     /// **Errors**: [`StoreError::NarAbsent`] if a row's NAR is not here, or has another size; then
     /// no row is published. Otherwise any [`StoreError`], and a retry is safe.
     pub fn publish(&self, rows: Vec<PathRow>) -> Result<()> {
-        let _shared = self.inner.publishing.read();
-        self.publish_locked(rows)
+        self.publish_with_references(rows, |_| true)
     }
 
     /// Like [`Store::publish`], for paths uploaded one at a time after their references. Fails if a reference was
@@ -52,10 +51,6 @@ impl Store {
         for row in &rows {
             self.inner.check_references(row, &is_available_elsewhere)?;
         }
-        self.publish_locked(rows)
-    }
-
-    fn publish_locked(&self, rows: Vec<PathRow>) -> Result<()> {
         // The rows carry timestamps, so expiry must remember the clock's current setting in case the clock jumps later.
         self.inner.timeline.mark_used();
         for row in &rows {

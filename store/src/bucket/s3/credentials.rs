@@ -1,6 +1,7 @@
 //! The access key of a bucket, which is read again when it expires or the server refuses it.
 
 use std::collections::VecDeque;
+use std::convert::Infallible;
 use std::error::Error;
 use std::fmt;
 use std::sync::Arc;
@@ -50,8 +51,8 @@ pub struct CredentialsError(SdkError);
 impl S3Credentials {
     /// A fixed key. Surrounding white space is ignored.
     pub fn new(key_id: &str, secret: &str) -> Self {
-        let key = new_access_key(key_id, secret);
-        Self::from_source(move || future::ProvideCredentials::ready(validate_key(&key, "the key")))
+        let key = (key_id.to_owned(), secret.to_owned());
+        Self::read_with(move || Ok::<_, Infallible>(key.clone()))
     }
 
     /// The key whose id and secret `read` returns. It runs on the caller's thread.
@@ -59,7 +60,7 @@ impl S3Credentials {
         read: impl Fn() -> Result<(String, String), E> + Send + Sync + 'static,
     ) -> Self {
         Self::from_source(move || {
-            let key = read().map(|(key_id, secret)| new_access_key(&key_id, &secret));
+            let key = read().map(|(id, secret)| Key::new(id, secret, None, None, "attic-node"));
             let key = key.map_err(SdkError::invalid_configuration);
             future::ProvideCredentials::ready(key.and_then(|key| validate_key(&key, "the key")))
         })
@@ -212,10 +213,6 @@ impl fmt::Debug for S3Credentials {
 fn expires_within(key: &Key, time: Duration) -> bool {
     key.expiry()
         .is_some_and(|end| end <= SystemTime::now() + time)
-}
-
-fn new_access_key(key_id: &str, secret: &str) -> Key {
-    Key::new(key_id, secret, None, None, "attic-node")
 }
 
 /// How many recent keys are remembered for redaction.
