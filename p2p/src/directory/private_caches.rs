@@ -57,7 +57,7 @@ impl Directory {
     }
 
     /// Whether the node with the number `author` has ever had the right to write `cache`.
-    fn is_by_writer(&self, cache: CacheId, author: u32) -> bool {
+    pub(super) fn is_by_writer(&self, cache: CacheId, author: u32) -> bool {
         self.cache(cache).is_some_and(|config| {
             self.was_ever_writer(self.nodes.name(author), &config.genesis.name)
         })

@@ -509,11 +509,7 @@ impl Directory {
     ) -> impl Iterator<Item = &Tombstone> {
         let number = self.cache_numbers.number(&cache).into_iter();
         let all = number.flat_map(move |number| self.tombstone_rows(number, hash));
-        all.filter(move |tombstone| {
-            let by = self.nodes.name(tombstone.by);
-            self.cache(cache)
-                .is_some_and(|config| self.was_ever_writer(by, &config.genesis.name))
-        })
+        all.filter(move |tombstone| self.is_by_writer(cache, tombstone.by))
     }
 
     fn tombstone_rows(&self, cache: u16, hash: StorePathHash) -> impl Iterator<Item = &Tombstone> {
