@@ -670,7 +670,19 @@ impl StoreIndex {
         self.blobs.iter().map(|row| decode_row(&row?.1, "blob"))
     }
 
-    /// The rows whose numbers are not in `known`, the rows that are intact in the packs. A repair writes them again.
+    /// Whether the index has a row whose number is not in `known`, the rows that are intact in the packs.
+    pub(crate) fn has_row_outside(&self, known: &HashSet<u64>) -> Result<bool> {
+        for tree in [&self.paths, &self.blobs, &self.pins, &self.uploads] {
+            for value in tree.iter().values() {
+                if seq_of(&value?).is_none_or(|seq| !known.contains(&seq)) {
+                    return Ok(true);
+                }
+            }
+        }
+        Ok(false)
+    }
+
+    /// The rows whose numbers are not in `known`. Their records are damaged, so the caller writes them again.
     pub(crate) fn rows_outside(&self, known: &HashSet<u64>) -> Result<Vec<MetadataChange>> {
         use MetadataChange::{Blob, Path, Pin, UploadName};
         type RowDecoder = fn(&[u8]) -> Result<MetadataChange>;

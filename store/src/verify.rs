@@ -182,7 +182,7 @@ impl StoreInner {
             return Ok(());
         }
         let live = self.live_chunks(&BTreeSet::new())?;
-        let row_lost = !self.index()?.rows_outside(&scan.rows)?.is_empty();
+        let row_lost = self.index()?.has_row_outside(&scan.rows)?;
         for (pack, entry) in &scan.damaged {
             let needed = match entry.kind {
                 RecordKind::MetadataRow => row_lost,
