@@ -229,12 +229,7 @@ impl Store {
         self.inner.is_damaged(hash)
     }
 
-    /// Records the file name under which a NAR was uploaded to a cache.
-    pub fn set_upload_name(&self, upload: UploadName) -> Result<()> {
-        self.set_upload_names(vec![upload])
-    }
-
-    /// Like [`Store::set_upload_name`], in one commit.
+    /// Records the file names under which NARs were uploaded to a cache, in one commit.
     pub fn set_upload_names(&self, uploads: Vec<UploadName>) -> Result<()> {
         let changes = uploads.into_iter().map(MetadataChange::UploadName);
         self.inner.commit(changes.collect())

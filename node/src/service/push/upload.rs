@@ -53,13 +53,13 @@ pub(crate) fn store_nar(
         let message = "the file's hash is not that of its name";
         return Err(Failure::bad_request(message));
     }
-    local.store.set_upload_name(UploadName {
+    local.store.set_upload_names(vec![UploadName {
         cache: push.cache.name.clone(),
         file: file.to_string(),
         nar_hash: imported.nar_hash,
         body_hash,
         body_len: body.len,
-    })?;
+    }])?;
     local.metrics.push.received_bytes.inc_by(body.len);
     local.metrics.push.new_bytes.inc_by(imported.new_bytes);
     Ok(())

@@ -42,7 +42,7 @@ fn fill(fixture: &StoreFixture) {
     store
         .put_blob(&cache(), "log/x.drv", b"built")
         .expect("blob");
-    store.set_upload_name(upload()).expect("upload name");
+    store.set_upload_names(vec![upload()]).expect("upload name");
     store.pin(pin()).expect("pins");
     store.pin(pin_of("gone", 2, 3, 5)).expect("pins");
     store.unpin(&cache(), "gone").expect("unpins");
