@@ -35,7 +35,6 @@ use crate::http::body::Body;
 use crate::http::client::{ConnectedClient, FORWARDED_PROTO};
 use crate::http::connection::ConnectionActivity;
 use crate::http::error::not_found;
-use crate::http::nar::NarTarget;
 use crate::http::state::HttpServer;
 use crate::http::target::{CacheObject, RequestTarget};
 use crate::metrics::Route;
@@ -336,9 +335,7 @@ async fn read(server: &Arc<HttpServer>, target: &str, head: &Parts) -> (Route, R
     let mut response = match object {
         CacheObject::CacheInfo => object::cache_info(&cache, head),
         CacheObject::NarInfo(hash) => narinfo::get(server, cache, hash, head).await,
-        CacheObject::Nar { file, path } => {
-            nar::get(server, cache, NarTarget { file, path }, head).await
-        }
+        CacheObject::Nar { file, path } => nar::get(server, cache, file, path, head).await,
         CacheObject::AtticNar(hash) => attic_nar::get_by_attic_url(server, cache, hash, head).await,
         CacheObject::Listing(hash) => object::listing(server, cache, hash, head).await,
         CacheObject::Blob(key) => object::blob(server, cache, key, head).await,

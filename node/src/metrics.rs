@@ -21,8 +21,8 @@ use crate::api::diagnosis::MissReason;
 use crate::api::inspect::Severity;
 use crate::metrics::cluster::ClusterMetrics;
 use crate::metrics::table::{
-    BucketMetrics, BuildMetrics, GcMetrics, NixStoreMetrics, PushMetrics, ScrapedGauge,
-    StoreMetrics, register,
+    BucketMetrics, BuildMetrics, GcMetrics, HealthMetrics, NixStoreMetrics, PushMetrics,
+    ScrapedGauge, StoreMetrics, register,
 };
 
 pub(crate) mod cluster;
@@ -47,10 +47,7 @@ pub(crate) struct Metrics {
     pub(crate) nix_store: NixStoreMetrics,
     pub(crate) builds: BuildMetrics,
     pub(crate) connections: Gauge,
-    pub(crate) members_away: ScrapedGauge,
-    pub(crate) members_with_problems: ScrapedGauge,
-    /// It is 1 while the replication of the members' logs is stuck.
-    pub(crate) logs_stalled: ScrapedGauge,
+    pub(crate) health: HealthMetrics,
     /// For each configuration key, how many of the addresses and files that it names cannot be used.
     pub(crate) unmet_prerequisites: [(&'static str, ScrapedGauge); PREREQUISITE_KEYS.len()],
     /// The number of problems that `status` lists, for each severity.
@@ -197,17 +194,7 @@ impl Metrics {
                 "connections_refused",
                 "Connections closed at the limit",
             ),
-            members_away: register(registry, "members_away", "Members that are not connected"),
-            members_with_problems: register(
-                registry,
-                "members_with_problems",
-                "Other connected members that report an error or a warning; only an administrator counts them",
-            ),
-            logs_stalled: register(
-                registry,
-                "logs_stalled",
-                "1 while this node cannot write its log, or does not catch up with those of members",
-            ),
+            health: HealthMetrics::new(registry),
             unmet_prerequisites: {
                 let family: Family<Labels<1>, ScrapedGauge> = register(
                     registry,

@@ -46,14 +46,6 @@ impl Failure {
         }
     }
 
-    pub(crate) fn kind(&self) -> ErrorKind {
-        self.kind
-    }
-
-    pub(crate) fn message(&self) -> &str {
-        &self.message
-    }
-
     /// Whether space has run out: on the disk, below the size cap, or in a quota.
     pub(crate) fn is_disk_full(&self) -> bool {
         matches!(

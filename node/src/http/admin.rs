@@ -9,7 +9,7 @@ use std::sync::Arc;
 use attic_store::{CacheName, SecretKey, StorePathHash};
 use axum::extract::{Path, Query, Request};
 use axum::middleware::{Next, from_fn_with_state};
-use axum::response::{IntoResponse, Response};
+use axum::response::Response;
 use axum::routing::{get, post, put};
 use axum::{Extension, Json, Router};
 use hyper::{HeaderMap, Method, StatusCode};
@@ -38,13 +38,10 @@ use crate::http::state::HttpServer;
 use crate::http::{bucket, builds, cluster, insight, members, push, sharing, tokens};
 use crate::service::caches::listing::PathLister;
 use crate::service::caches::manage::{
-    change_caveats, create_cache, destroy_cache, patch_cache, replace_key, require_write_access,
-    tenant_mark_refusal,
+    change_caveats, create_cache, destroy_cache, patch_cache, replace_key, tenant_mark_refusal,
 };
 use crate::service::caches::pinning::{self, pin_caveats, pin_view};
-use crate::service::caches::remove::remove_paths;
-use crate::service::caches::{maintenance, manage, pushed_by, pushers};
-use crate::service::errors::try_blocking;
+use crate::service::caches::{maintenance, manage, pushed_by, pushers, remove};
 use crate::service::state::probes::ProbeFreshness;
 use crate::service::status::{overview, usage};
 use crate::sys::task::blocking;
@@ -85,19 +82,21 @@ pub(crate) fn routes(server: &Arc<HttpServer>) -> Router<Arc<HttpServer>> {
         .merge(tokens::unauthenticated_routes())
 }
 
-async fn authorize(server: AppState, mut request: Request, next: Next) -> Response {
+async fn authorize(
+    server: AppState,
+    mut request: Request,
+    next: Next,
+) -> Result<Response, Failure> {
     let caller = authenticate(&server, request.headers());
     let method = request.method();
     let path = request.uri().path();
     let headers = request.headers();
     let is_guest = request.extensions().get::<GuestMarker>().is_some();
-    if !(is_guest && is_open_to_guests(&server, method, path, headers))
-        && let Err(failure) = check_caller(&server, &caller, method, path, headers)
-    {
-        return failure.into_response();
+    if !(is_guest && is_open_to_guests(&server, method, path, headers)) {
+        check_caller(&server, &caller, method, path, headers)?;
     }
     request.extensions_mut().insert(caller);
-    next.run(request).await
+    Ok(next.run(request).await)
 }
 
 /// Whether a guest may send this request. The handlers omit what is private.
@@ -259,8 +258,7 @@ async fn create(
     check_settings(&Rights::ALL, &caller, &settings)?;
     let secret = new.key.as_ref().map(parse_secret).transpose()?;
     let services = Arc::clone(&server.services);
-    let view =
-        try_blocking(move || create_cache(&services, &caller, &name, settings, secret)).await?;
+    let view = blocking(move || create_cache(&services, &caller, &name, settings, secret)).await?;
     let reply = changed(&server, view, "they do not have the cache").await;
     Ok((StatusCode::CREATED, reply))
 }
@@ -298,7 +296,8 @@ async fn patch(
     let name = parse_name(&name)?;
     let is_for_all = patch.is_for_all_members() || patch.shared.is_some();
     let services = Arc::clone(&server.services);
-    let reply = try_blocking(move || Ok(patch_cache(&services, &name, &patch)?.view())).await?;
+    let patched = blocking(move || patch_cache(&services, &name, &patch));
+    let reply = patched.await?.view();
     let effect = "the change does not apply for them";
     let caveats = change_caveats(&server.services, reply.shared && is_for_all, effect).await;
     Ok(Json(WithCaveats { reply, caveats }))
@@ -307,7 +306,7 @@ async fn patch(
 async fn destroy(server: AppState, name: Path<String>) -> ApiResult<WithCaveats<CacheView>> {
     let name = parse_name(&name)?;
     let services = Arc::clone(&server.services);
-    let cache = try_blocking(move || destroy_cache(&services, &name)).await?;
+    let cache = blocking(move || destroy_cache(&services, &name)).await?;
     Ok(changed(&server, cache.view(), "they serve the cache").await)
 }
 
@@ -383,9 +382,9 @@ async fn paths(
     let cache = server.cache(&name)?;
     server.services.store_downloads().await;
     let limit = page.limit.unwrap_or(usize::MAX).clamp(1, PATHS_PAGE_MAX);
-    let page = try_blocking(move || {
+    let page = blocking(move || {
         let listing = PathLister::new(&server.services, &cache);
-        Ok(listing.page(page.after, limit, page.elsewhere, page.only)?)
+        listing.page(page.after, limit, page.elsewhere, page.only)
     });
     Ok(Json(page.await?))
 }
@@ -402,20 +401,7 @@ async fn remove(
         return Err(Failure::new(ErrorKind::TooLarge, message));
     }
     let cache = server.cache(&name)?;
-    require_write_access(&server.services, &cache)?;
-    server.services.store_downloads().await;
-    let is_dry_run = request.dry_run;
-    let cluster = server.services.cluster.get();
-    let removal = blocking(move || remove_paths(&server.services, &caller, &cache, &request));
-    let mut reply = removal.await?;
-    // If paths were removed, or absent ones barred from automatic pushes, `unheard` says that no peer knows of it yet.
-    if let Some(cluster) = cluster
-        && reply.shared
-        && !is_dry_run
-        && (!reply.removed.is_empty() || (reply.absent_quarantined && !reply.absent.is_empty()))
-    {
-        reply.unheard = cluster.is_log_undelivered().await;
-    }
+    let reply = remove::remove(&server.services, caller.0, cache, request).await?;
     let caveats = reply.caveats();
     Ok(Json(WithCaveats { reply, caveats }))
 }
@@ -444,16 +430,8 @@ async fn pushed_by_member(
 ) -> ApiResult<MemberPushes> {
     let cache = server.cache(&name)?;
     let node = node.parse().map_err(Failure::bad_request)?;
-    // For a shared cache, the members' latest records are fetched first. If none replies, pushes may be missing.
-    let may_be_incomplete = match server.services.as_shared_once_started(&cache).await {
-        Some((_, cluster)) => !cluster.catch_up().await,
-        None => false,
-    };
-    let found = blocking(move || pushers::pushes_of(&server.services, &cache, node, query.since));
-    Ok(Json(MemberPushes {
-        may_be_incomplete,
-        ..found.await?
-    }))
+    let found = pushers::member_pushes(&server.services, cache, node, query.since);
+    Ok(Json(found.await?))
 }
 
 async fn known_nodes(server: AppState, name: Path<String>) -> ApiResult<Vec<KnownNode>> {
@@ -469,7 +447,7 @@ async fn pins(
 ) -> ApiResult<Vec<PinView>> {
     let cache = server.cache(&name)?;
     let may_read = server.services.may_read(&caller, &cache);
-    let mut pins = try_blocking(move || Ok(server.services.pins(&cache, None)?)).await?;
+    let mut pins = blocking(move || server.services.pins(&cache, None)).await?;
     if caller != Caller::Admin {
         // Others see only the pins that are published to the cache's readers.
         pins.retain(|pin| may_read && pin.published);

@@ -26,7 +26,6 @@ use crate::http::ingest::content_length;
 use crate::http::request::{AppState, authenticate, parse_name};
 use crate::http::state::HttpServer;
 use crate::service::caches::manage::{create_cache, destroy_cache, patch_cache, replace_key};
-use crate::service::errors::try_blocking;
 use crate::service::push::attic::{AtticUpload, find_missing};
 use crate::service::push::{Push, acquire};
 use crate::sys::task::blocking;
@@ -54,7 +53,7 @@ impl<E: Into<Failure>> From<E> for AtticFailure {
 
 impl IntoResponse for AtticFailure {
     fn into_response(self) -> Response {
-        let name = match self.0.kind() {
+        let name = match self.0.kind {
             ErrorKind::BadRequest => "RequestError",
             ErrorKind::Forbidden => "AccessError",
             ErrorKind::Internal => "InternalServerError",
@@ -402,10 +401,10 @@ async fn create(
     let secret = settings.secret()?;
     let patch = settings.to_patch(&CacheSettings::default().skip_signed_by);
     let create = move || create_cache(&server.services, &caller, &name, patch, secret);
-    match try_blocking(create).await {
+    match blocking(create).await {
         Ok(_) => Ok(()),
-        Err(failure) if failure.kind() == ErrorKind::Conflict => {
-            Err(Failure::new(ErrorKind::CacheAlreadyExists, failure.message()).into())
+        Err(failure) if failure.kind == ErrorKind::Conflict => {
+            Err(Failure::new(ErrorKind::CacheAlreadyExists, failure.message).into())
         }
         Err(failure) => Err(failure.into()),
     }
@@ -454,7 +453,7 @@ async fn destroy(
     let caller = authenticate(&server, request.headers());
     check(&server, &caller, &name, |rights| rights.destroy)?;
     let name = parse_name(&name)?;
-    try_blocking(move || destroy_cache(&server.services, &name)).await?;
+    blocking(move || destroy_cache(&server.services, &name)).await?;
     Ok(())
 }
 

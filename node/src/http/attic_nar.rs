@@ -18,7 +18,7 @@ use crate::caches::nar_file::{NarFileName, NarSuffix};
 use crate::http::body::Body;
 use crate::http::error::not_found;
 use crate::http::headers::{NAR_TYPE, object_response};
-use crate::http::nar::{self, NarTarget};
+use crate::http::nar;
 use crate::http::recompress::recompressed_response;
 use crate::http::request::AppState;
 use crate::http::state::HttpServer;
@@ -47,9 +47,8 @@ pub(super) async fn get_by_attic_url(
         Compression::Zstd | Compression::Bzip2 | Compression::Gzip => NarSuffix::Zstd,
     };
     let hash = *nar.as_bytes();
-    let path = Some(path);
     let file = NarFileName { hash, suffix };
-    nar::get(server, cache, NarTarget { file, path }, head).await
+    nar::get(server, cache, file, Some(path), head).await
 }
 
 /// Finds a path's NAR and how attic compressed it: as recorded by [`record_attic_nars`], or else zstd. A path that is

@@ -22,28 +22,17 @@ pub(super) struct ConnectedClient {
 
 pub(crate) trait HasClientIp {
     /// `None` for a unix socket.
-    fn ip(&self) -> Option<IpAddr>;
-
-    /// `None` for a unix socket.
-    fn port(&self) -> Option<u16>;
+    fn tcp_address(&self) -> Option<SocketAddr>;
 }
 
 impl HasClientIp for SocketAddr {
-    fn ip(&self) -> Option<IpAddr> {
-        Some(SocketAddr::ip(self).to_canonical())
-    }
-
-    fn port(&self) -> Option<u16> {
-        Some(SocketAddr::port(self))
+    fn tcp_address(&self) -> Option<SocketAddr> {
+        Some(*self)
     }
 }
 
 impl HasClientIp for tokio::net::unix::SocketAddr {
-    fn ip(&self) -> Option<IpAddr> {
-        None
-    }
-
-    fn port(&self) -> Option<u16> {
+    fn tcp_address(&self) -> Option<SocketAddr> {
         None
     }
 }
@@ -51,7 +40,7 @@ impl HasClientIp for tokio::net::unix::SocketAddr {
 impl ConnectedClient {
     pub(super) fn new(address: &impl HasClientIp) -> Self {
         Self {
-            ip: address.ip(),
+            ip: address.tcp_address().map(|tcp| tcp.ip().to_canonical()),
             sessions: Mutex::default(),
         }
     }

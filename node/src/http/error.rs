@@ -18,10 +18,10 @@ impl Failure {
     /// One line of text, which is what Nix shows to its user.
     pub(crate) fn into_text(self) -> Response<Body> {
         self.log();
-        let mut response = Response::new(Body::full(format!("{}\n", self.message())));
+        let mut response = Response::new(Body::full(format!("{}\n", self.message)));
         let text = HeaderValue::from_static("text/plain; charset=utf-8");
         response.headers_mut().insert(CONTENT_TYPE, text);
-        if self.kind() == ErrorKind::MethodNotAllowed {
+        if self.kind == ErrorKind::MethodNotAllowed {
             let allowed = HeaderValue::from_static("GET, HEAD, PUT");
             response.headers_mut().insert(ALLOW, allowed);
         }
@@ -32,9 +32,9 @@ impl Failure {
     pub(crate) fn into_json(self, name: &str) -> Response<axum::body::Body> {
         self.log();
         let body = ErrorBody {
-            code: status_of(self.kind()).as_u16(),
+            code: status_of(self.kind).as_u16(),
             error: name.to_owned(),
-            message: self.message().to_owned(),
+            message: self.message.clone(),
         };
         let mut response = axum::Json(body).into_response();
         self.add_headers(&mut response);
@@ -42,8 +42,8 @@ impl Failure {
     }
 
     fn add_headers<B>(&self, response: &mut Response<B>) {
-        *response.status_mut() = status_of(self.kind());
-        let (name, value) = match self.kind() {
+        *response.status_mut() = status_of(self.kind);
+        let (name, value) = match self.kind {
             // A stalled, unframed or misdirected request leaves the connection unfit for another one.
             ErrorKind::Timeout | ErrorKind::LengthRequired | ErrorKind::Misdirected => {
                 (CONNECTION, "close")
@@ -59,7 +59,7 @@ impl Failure {
 
 impl IntoResponse for Failure {
     fn into_response(self) -> Response<axum::body::Body> {
-        let name = self.kind().name();
+        let name = self.kind.name();
         self.into_json(name)
     }
 }

@@ -47,28 +47,23 @@ use crate::service::savings::TrackedFetch;
 use crate::sys::clock::unix_now;
 use crate::sys::task::blocking;
 
-#[derive(Clone, Copy)]
-pub(crate) struct NarTarget {
-    pub(crate) file: NarFileName,
-    pub(crate) path: Option<StorePathHash>,
-}
-
 /// Handles `GET` and `HEAD` of a NAR. Every failure except overload becomes a 404.
 pub(crate) async fn get(
     server: &Arc<HttpServer>,
     cache: Arc<Cache>,
-    target: NarTarget,
+    file: NarFileName,
+    path: Option<StorePathHash>,
     head: &Parts,
 ) -> Response<Body> {
     let request = NarRequest {
         server,
         cache: &cache,
-        file: target.file,
-        path: target.path,
+        file,
+        path,
         head,
     };
     request.respond().await.unwrap_or_else(|reason| {
-        server.record_miss(Route::Nar, &cache, target.path, reason);
+        server.record_miss(Route::Nar, &cache, path, reason);
         not_found()
     })
 }

@@ -11,7 +11,7 @@ use std::time::Instant;
 use attic_store::{CacheName, StorePath, StorePathHash};
 use axum::extract::{FromRequestParts, Path, Query, RawPathParams, Request};
 use axum::middleware::{Next, from_fn_with_state};
-use axum::response::{IntoResponse, Response};
+use axum::response::Response;
 use axum::routing::{delete, post, put};
 use axum::{Extension, Json, Router};
 use hyper::StatusCode;
@@ -61,15 +61,13 @@ pub(crate) fn routes(server: &Arc<HttpServer>) -> Router<Arc<HttpServer>> {
 }
 
 /// Refuses unauthenticated callers. A token's rights are checked later, once the cache is known.
-async fn admit(server: AppState, mut request: Request, next: Next) -> Response {
+async fn admit(server: AppState, mut request: Request, next: Next) -> Result<Response, Failure> {
     let caller = authenticate(&server, request.headers());
-    if !matches!(caller, Caller::Token(_))
-        && let Err(failure) = server.services.require_admin_token(&caller)
-    {
-        return failure.into_response();
+    if !matches!(caller, Caller::Token(_)) {
+        server.services.require_admin_token(&caller)?;
     }
     request.extensions_mut().insert(caller);
-    next.run(request).await
+    Ok(next.run(request).await)
 }
 
 /// A request in a session, from a caller that still has push rights on its cache.

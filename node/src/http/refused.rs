@@ -22,7 +22,7 @@ impl FullDiskRefusals {
     }
 
     pub(crate) fn record(&self, target: &str, failure: &Failure) {
-        let cause = (failure.kind(), failure.to_string());
+        let cause = (failure.kind, failure.to_string());
         self.0
             .lock()
             .insert(target.into(), cause, 1, Instant::now());

@@ -35,7 +35,7 @@ pub(crate) async fn serve<L: Listener<Addr: HasClientIp>>(
     mut stop: watch::Receiver<bool>,
 ) {
     let own_address = listener.local_addr().ok();
-    endpoint.port = own_address.and_then(|address| address.port());
+    endpoint.port = own_address.and_then(|address| Some(address.tcp_address()?.port()));
     let mut connections = ListenerConnections::new(endpoint, connections_max);
     let mut sweep = interval(sweep_period(&connections.timeouts));
     sweep.set_missed_tick_behavior(MissedTickBehavior::Delay);

@@ -73,7 +73,7 @@ pub(crate) async fn put(
         }
         // Such a retry stalls, or sends only the body's tail. The first error is repeated, as it names the real cause.
         (Err(failure), Some(refused))
-            if matches!(failure.kind(), ErrorKind::Timeout | ErrorKind::BadRequest) =>
+            if matches!(failure.kind, ErrorKind::Timeout | ErrorKind::BadRequest) =>
         {
             Err(refused)
         }

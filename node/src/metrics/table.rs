@@ -44,7 +44,7 @@ groups! {
         paths: Counter = "push_paths", "Paths published";
         paths_refused: Counter = "push_paths_refused", "Paths refused";
         sessions_expired: Counter = "push_sessions_expired", "Push sessions ended unused";
-        sessions: Gauge = "push_sessions", "Open push sessions";
+        sessions: ScrapedGauge = "push_sessions", "Open push sessions";
         queue_paths: ScrapedGauge = "push_queue_paths", "Builds of this machine that wait to be pushed";
         only_here_paths: ScrapedGauge = "push_only_here_paths", "Builds of this machine that no other member and no bucket has yet";
         only_here_bytes: ScrapedGauge = "push_only_here_bytes", "NAR bytes of the builds that no other member and no bucket has yet";
@@ -71,6 +71,11 @@ groups! {
         waiting_paths: ScrapedGauge = "bucket_waiting_paths", "Paths that wait to be written to the bucket";
         unreachable: ScrapedGauge = "bucket_unreachable", "1 while the bucket does not answer";
         damaged_packs: ScrapedGauge = "bucket_damaged_packs", "Packs in the bucket known to be damaged";
+    }
+    HealthMetrics {
+        members_away: ScrapedGauge = "members_away", "Members that are not connected";
+        members_with_problems: ScrapedGauge = "members_with_problems", "Other connected members that report an error or a warning; only an administrator counts them";
+        logs_stalled: ScrapedGauge = "logs_stalled", "1 while this node cannot write its log, or does not catch up with those of members";
     }
     StoreMetrics {
         read_errors: Counter = "store_read_errors", "Reads that found damage or failed";

@@ -15,7 +15,6 @@ use crate::cluster::membership::members::MemberAdminError;
 use crate::cluster::replica::change_error::LogChangeError;
 use crate::service::cluster::Cluster;
 use crate::service::state::push_sessions::SessionError;
-use crate::sys::task::blocking;
 
 impl From<CacheError> for Failure {
     fn from(error: CacheError) -> Self {
@@ -135,13 +134,6 @@ impl From<ClusterFileError> for Failure {
 
 pub(crate) fn no_such_cache() -> Failure {
     Failure::new(ErrorKind::NoSuchCache, "no such cache")
-}
-
-/// Runs `work`, which may wait for the disk, on a blocking thread. Dropping the future does not stop it.
-pub(crate) async fn try_blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T, Failure> + Send + 'static,
-) -> Result<T, Failure> {
-    blocking(work).await
 }
 
 pub(super) fn ticket_failure(error: TicketError) -> Failure {

@@ -5,6 +5,7 @@ pub(crate) mod diagnosis; // Explains why one store path is or is not served.
 mod health;
 pub(crate) mod health_reports;
 pub(crate) mod key_trust;
+pub(crate) mod metrics;
 pub(crate) mod overview;
 pub(crate) mod peers;
 pub(crate) mod stalls;

@@ -1,14 +1,128 @@
-//! Revokes tokens, and reports where they do and do not work. `Services::rights` decides where a revocation applies.
+//! Issues, inspects and revokes tokens. `Services::rights` decides where a revocation applies.
 
 use std::sync::Arc;
 
 use crate::api::ErrorKind;
-use crate::api::caveats::{Caveat, unheard, warning};
+use crate::api::caveats::{Caveat, WithCaveats, unheard, warning};
 use crate::api::failure::Failure;
-use crate::api::token::{CachePattern, CacheRights, TokenRevoke, TokenView};
+use crate::api::token::{
+    CachePattern, CacheRights, TokenCreateReply, TokenCreateRequest, TokenId, TokenReport,
+    TokenRevoke, TokenView,
+};
+use crate::auth::Caller;
+use crate::auth::token::{derive_pull_only, issue};
 use crate::cluster::context::ClusterContext;
 use crate::service::Services;
 use crate::sys::clock::unix_now;
+use crate::sys::log::chain;
+
+/// Issues a token, and lists it among this node's. Blocks on the disk.
+pub(crate) fn create(
+    services: &Services,
+    requested: TokenCreateRequest,
+) -> Result<WithCaveats<TokenCreateReply>, Failure> {
+    let subject = requested.subject.trim().to_owned();
+    if !(1..=SUBJECT_LEN_MAX).contains(&subject.len()) || subject.contains(char::is_control) {
+        let message =
+            format!("a subject has 1 to {SUBJECT_LEN_MAX} bytes, and no control characters");
+        return Err(Failure::bad_request(message));
+    }
+    let now = unix_now();
+    let until = now.saturating_add(requested.validity_seconds.min(VALIDITY_MAX));
+    // If the subject's tokens were just revoked, the issue time is moved past that, so that the new one is valid.
+    let from = services.issue_time(&subject, now);
+    let reply = create_token(services, subject, requested.caches, (from, until))?;
+    services.tokens.issue(reply.view.clone(), now)?;
+    let caveats = issue_caveats(services, &reply.view.caches);
+    Ok(WithCaveats { reply, caveats })
+}
+
+fn create_token(
+    services: &Services,
+    subject: String,
+    caches: CacheRights,
+    (issued_at, expires_at): (u64, u64),
+) -> Result<TokenCreateReply, Failure> {
+    let identity = services.local.identity();
+    let token =
+        issue(&identity, &subject, &caches, (issued_at, expires_at)).map_err(Failure::internal)?;
+    let view = TokenView {
+        id: TokenId::of(&token),
+        subject,
+        issued_at,
+        expires_at,
+        caches,
+        revoked_at: None,
+    };
+    Ok(TokenCreateReply { token, view })
+}
+
+/// Exchanges an identity provider's token for a short-lived one of this node. A refusal does not disclose its reason.
+pub(crate) async fn exchange(
+    services: &Services,
+    token: &str,
+) -> Result<TokenCreateReply, Failure> {
+    let refused = |cause: &str| {
+        tracing::info!(cause, "a token of an identity provider was refused");
+        let message = "the token grants no rights on this node";
+        Failure::new(ErrorKind::Unauthorized, message)
+    };
+    let verified = services.oidc_providers.verify(token.trim()).await;
+    let verified = verified.map_err(|error| refused(&chain(&error)))?;
+    if verified.subject.len() > SUBJECT_LEN_MAX {
+        return Err(refused("its subject is too long"));
+    }
+    let now = unix_now();
+    // Inherit the issue time, so any later revocation of the subject covers this token.
+    let times = (verified.issued_at.min(now), now + EXCHANGED_VALIDITY);
+    let created = create_token(services, verified.subject, verified.caches, times)?;
+    let TokenView { id, subject, .. } = &created.view;
+    tracing::info!(%id, subject, "a token of an identity provider was exchanged");
+    Ok(created)
+}
+
+/// Derives a token that may only pull from the caller's caches. Each `serial` gives a different one, so the loop skips
+/// those that were revoked. If the parent is revoked too, trying more cannot help.
+pub(crate) fn pull_only(services: &Services, caller: &Caller) -> Result<String, Failure> {
+    let Caller::Token(parent) = caller else {
+        let message = "no token is derived from the admin token: create one";
+        return Err(Failure::bad_request(message));
+    };
+    let identity = services.local.identity();
+    for serial in 0..=u8::MAX {
+        let token = derive_pull_only(&identity, parent, serial).map_err(Failure::internal)?;
+        if let Caller::Token(derived) = services.authenticator.identify(token.as_bytes())
+            && (!services.may_be_revoked(&derived) || services.may_be_revoked(parent))
+        {
+            return Ok(token);
+        }
+    }
+    let message = "all tokens that can be derived from this one were revoked";
+    Err(Failure::new(ErrorKind::WrongToken, message))
+}
+
+pub(crate) fn inspect(services: &Services, text: &str) -> TokenReport {
+    let mut report = TokenReport {
+        id: TokenId::of(text),
+        refused_because: None,
+        subject: None,
+        expires_at: None,
+        caches: Default::default(),
+    };
+    let caller = services.authenticator.identify(text.as_bytes());
+    match services.reject_foreign_issuer(caller) {
+        Caller::Admin => report.subject = Some("admin of this node".to_owned()),
+        Caller::Token(token) => {
+            report.refused_because = services.revocation_reason(&token).map(str::to_owned);
+            report.subject = token.subject;
+            report.expires_at = token.expires_at;
+            report.caches = token.caches;
+        }
+        Caller::Invalid(error) => report.refused_because = Some(error.to_string()),
+        Caller::Anonymous => {}
+    }
+    report
+}
 
 /// Revokes a token or a subject on this node, and announces that to the cluster.
 ///
@@ -51,7 +165,7 @@ pub(crate) async fn revoke(
 }
 
 /// The caveats of a token that this node has issued, which grants no more than the node itself may do.
-pub(crate) fn issue_caveats(services: &Services, granted: &CacheRights) -> Vec<Caveat> {
+fn issue_caveats(services: &Services, granted: &CacheRights) -> Vec<Caveat> {
     let mut caveats = Vec::new();
     let Some(cluster) = services.cluster.get() else {
         return caveats;
@@ -82,5 +196,11 @@ fn may_write_all(context: &ClusterContext) -> bool {
     certificate.is_some_and(|own| own.scopes.write().contains(&CachePattern::any()))
 }
 
+/// Providers put organisation, repository and branch names in subjects.
+const SUBJECT_LEN_MAX: usize = 512;
+/// An exchanged token is valid for an hour, in seconds.
+const EXCHANGED_VALIDITY: u64 = 60 * 60;
+/// A longer requested validity is cut to a hundred years, in seconds.
+const VALIDITY_MAX: u64 = 100 * 365 * 24 * 60 * 60;
 const FOREIGN_TOKENS: &str = "a token that another node has issued still works on the other members, for the caches \
     that this node may not write: revoke it on that node, or on an administrator";

@@ -218,8 +218,7 @@ impl TestMember {
         let head = Request::new(()).into_parts().0;
         let file = NarFileName::canonical(&announced.nar);
         let path = None;
-        let target = nar::NarTarget { file, path };
-        nar::get(&server, self.cache(cache), target, &head).await
+        nar::get(&server, self.cache(cache), file, path, &head).await
     }
 
     /// Stores a known path as if fetched from a peer, without announcing it.

@@ -133,9 +133,8 @@ impl TestMember {
         };
         let head = Request::get("/").header(RANGE, range).body(()).unwrap();
         let cache = self.cache("main");
-        let target = nar::NarTarget { file, path: None };
         let server = HttpServer::new(&self.services);
-        nar::get(&server, cache, target, &head.into_parts().0).await
+        nar::get(&server, cache, file, None, &head.into_parts().0).await
     }
 }
 

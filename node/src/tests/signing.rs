@@ -229,7 +229,7 @@ async fn a_push_without_a_reachable_signer_gets_busy() {
     let (_, publication) = push(&reader, &caller).await;
     let error = publication.results().await.remove(0).unwrap_err();
     let failure = Failure::from(error);
-    assert_eq!(failure.kind(), ErrorKind::Busy, "{failure}");
+    assert_eq!(failure.kind, ErrorKind::Busy, "{failure}");
 }
 
 /// Regression: clients trusting only the newest key could not use paths signed by a node that had

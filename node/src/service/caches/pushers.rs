@@ -1,5 +1,5 @@
 //! Looks up which member has pushed a path, and which paths a member has pushed. The pushers are in this node's row of
-//! the path, and in the members' records. All functions block on the disk.
+//! the path, and in the members' records. The synchronous functions block on the disk.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,6 +12,7 @@ use attic_store::{PathInfo, StoreError};
 use crate::api::failure::Failure;
 use crate::api::pushers::{KnownNode, MemberPushes, PusherView};
 use crate::caches::{Cache, SharedCache};
+use crate::cluster::context::ClusterContext;
 use crate::cluster::network::names::{NodeLabel, agent_string};
 use crate::service::Services;
 use crate::service::cluster::Cluster;
@@ -91,15 +92,31 @@ pub(crate) fn known_nodes(services: &Services, cache: &Cache) -> Result<Vec<Know
 }
 
 /// Lists a member's pushes since a time. Only local logs are read, so the member may be offline or revoked.
-pub(crate) fn pushes_of(
+pub(crate) async fn member_pushes(
     services: &Services,
-    cache: &Cache,
+    cache: Arc<Cache>,
     member: NodeId,
     since: u64,
 ) -> Result<MemberPushes, Failure> {
-    let (shared, cluster) = require_shared(services, cache)?;
-    let view = &cluster.context.view;
-    let context = &cluster.context;
+    let (shared, cluster) = require_shared(services, &cache)?;
+    // The members' latest records are fetched first. If none replies, pushes may be missing.
+    let may_be_incomplete = !cluster.catch_up().await;
+    let found = cluster
+        .context
+        .blocking(move |context| pushes_of(context, &shared, member, since));
+    Ok(MemberPushes {
+        may_be_incomplete,
+        ..found.await?
+    })
+}
+
+fn pushes_of(
+    context: &ClusterContext,
+    shared: &SharedCache,
+    member: NodeId,
+    since: u64,
+) -> Result<MemberPushes, Failure> {
+    let view = &context.view;
     let mut found = MemberPushes {
         has_unread_journal: view.unread_journals().contains(&member)
             && (context.is_keeper() || context.is_bucket_out_of_reach()),

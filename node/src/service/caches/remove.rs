@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use attic_p2p::quarantine::tags_to_list;
@@ -18,10 +19,34 @@ use crate::caches::contents::{CacheContents, CachedPath, closure};
 use crate::local_node::LocalNode;
 use crate::service::Services;
 use crate::service::caches::browse::SCAN_TIME_MAX;
+use crate::service::caches::manage::require_write_access;
 use crate::sys::clock::unix_now;
 use crate::sys::log::chain;
 
-/// Carries out a removal or its dry run, and reports what happened to each path. Blocks on the disk.
+/// Carries out a removal or its dry run, and reports what happened to each path.
+pub(crate) async fn remove(
+    services: &Arc<Services>,
+    caller: Caller,
+    cache: Arc<Cache>,
+    request: RemoveRequest,
+) -> Result<RemoveReply, Failure> {
+    let shared = require_write_access(services, &cache)?;
+    services.store_downloads().await;
+    let is_dry_run = request.dry_run;
+    let removal =
+        services.blocking(move |services| remove_paths(services, &caller, &cache, &request));
+    let mut reply = removal.await?;
+    // If paths were removed, or absent ones barred from automatic pushes, `unheard` says that no peer knows of it yet.
+    if let Some((_, cluster)) = shared
+        && !is_dry_run
+        && (!reply.removed.is_empty() || (reply.absent_quarantined && !reply.absent.is_empty()))
+    {
+        reply.unheard = cluster.is_log_undelivered().await;
+    }
+    Ok(reply)
+}
+
+/// The part of [`remove`] that blocks on the disk.
 pub(crate) fn remove_paths(
     services: &Services,
     caller: &Caller,

@@ -33,7 +33,6 @@ use crate::jobs::member::cluster_key::has_other_admin_with_key;
 use crate::local_node::attachments::LOGS;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
-use crate::service::errors::try_blocking;
 use crate::service::members::former_id::{FOR_GOOD, id_kept_until};
 use crate::service::members::{admins, first_sync, ticket_withdrawals};
 use crate::service::reactor::react;
@@ -176,7 +175,7 @@ pub(crate) async fn detach(services: &Arc<Services>, cluster: Arc<Cluster>) -> R
     cluster.stop().await;
     cluster.context.log.drain().await;
     let local = Arc::clone(&services.local);
-    let done = try_blocking(move || {
+    let done = blocking(move || -> Result<_, Failure> {
         let files = ClusterFiles::new(&local.data);
         let caches = &local.caches;
         files.save_owned_keys(cluster.id)?;

@@ -31,12 +31,12 @@ use crate::jobs::bucket::journal::{GENESIS_PREFIX, genesis_key};
 use crate::jobs::bucket::journal_logs::{decode, save_positions};
 use crate::service::Services;
 use crate::service::cluster::Cluster;
-use crate::service::errors::try_blocking;
 use crate::service::members::cache_names::adopt_caches;
 use crate::service::members::former_id::renew_id;
 use crate::service::members::membership::{require_no_cluster, start};
 use crate::service::state::join_state::CacheNameChanges;
 use crate::service::state::progress::ProgressStep;
+use crate::sys::task::blocking;
 
 /// Makes this node the first member of the cluster that the bucket's journals describe.
 pub(crate) async fn rebuild(
@@ -67,7 +67,7 @@ pub(crate) async fn rebuild(
     let identity = services.local.identity();
     let credentials = founder(&identity, genesis, key.clone());
     // The node is in no cluster until `save_as_founder`, so a rebuild that fails before that can be run again.
-    let restored = try_blocking(move || {
+    let restored = blocking(move || -> Result<_, Failure> {
         files.remove_logs()?;
         let me = identity.node_id();
         let escrowed = restore.escrowed_keys(&key);

@@ -283,7 +283,7 @@ impl<E: Into<Failure>> From<E> for SignReply {
     fn from(error: E) -> Self {
         let failure: Failure = error.into();
         // An exceeded quota is permanent, unlike a full disk.
-        match (failure.kind(), failure.into_message()) {
+        match (failure.kind, failure.into_message()) {
             (ErrorKind::DiskFull | ErrorKind::CapReached | ErrorKind::Internal, why) => {
                 Self::Failed(why)
             }

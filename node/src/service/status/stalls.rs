@@ -84,7 +84,8 @@ impl StalledWork {
         push.only_here_paths.set(own.only_here_paths);
         push.only_here_bytes.set(own.only_here_bytes);
         push.not_on_server_paths.set(own.not_on_server_paths);
-        metrics.logs_stalled.set(u64::from(!self.logs.is_empty()));
+        let health = &metrics.health;
+        health.logs_stalled.set(u64::from(!self.logs.is_empty()));
     }
 
     pub(crate) fn problems(self) -> impl Iterator<Item = Problem> {
