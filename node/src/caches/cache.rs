@@ -111,14 +111,18 @@ impl Cache {
         self.public_key().into_iter().chain(valid).collect()
     }
 
+    /// Returns the name that the cache has in its cluster, by which members' rights refer to it.
+    pub(crate) fn original_name(&self) -> &CacheName {
+        self.settings.founded_as.as_ref().unwrap_or(&self.name)
+    }
+
     /// Returns the cache's identity for privacy decisions, under its cluster-wide name, or `None` if it is public.
     pub(crate) fn as_private(&self) -> Option<PrivateCacheId> {
         if self.settings.public {
             return None;
         }
-        let name = self.settings.founded_as.as_ref().unwrap_or(&self.name);
         Some(PrivateCacheId {
-            name: name.clone(),
+            name: self.original_name().clone(),
             id: self.settings.shared_as,
         })
     }

@@ -503,7 +503,7 @@ impl Publisher {
 
     /// The command with which an administrator lets this node write `cache` too.
     pub(crate) fn command_to_allow_writing(&self, cache: &Cache) -> String {
-        let name = cache.settings.founded_as.as_ref().unwrap_or(&cache.name);
+        let name = cache.original_name();
         let Some(own) = self.cluster.view().and_then(|view| view.member(view.me)) else {
             return allow_writing(name.as_str());
         };

@@ -73,10 +73,9 @@ impl HttpServer {
     /// Whether a request needs a token although the cache is public. Nobody has asked for the first cache to be
     /// public, so https and proxies open it only if the configuration says so.
     pub(super) fn is_guarded(&self, cache: &Cache, headers: &HeaderMap) -> bool {
-        let founded = cache.settings.founded_as.as_ref().unwrap_or(&cache.name);
         let mut tables = self.local.config.caches.iter();
         cache.settings.public
-            && is_first_cache(founded)
+            && is_first_cache(cache.original_name())
             && is_exposed(headers)
             && !tables.any(|table| table.name == cache.name && table.public == Some(true))
     }

@@ -3,7 +3,7 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use attic_p2p::ids::ClusterId;
+use attic_p2p::ids::{ClusterId, NodeId};
 use attic_store::CacheName;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -155,6 +155,28 @@ impl Cluster {
 
     pub(crate) fn is_joining(&self) -> bool {
         !self.join_state.borrow().is_complete()
+    }
+
+    /// The other members, including CI jobs.
+    pub(crate) fn other_nodes(&self) -> Vec<NodeId> {
+        let members = self.context.view.members();
+        let nodes = members.iter().map(|member| member.node);
+        nodes.filter(|node| *node != self.context.me).collect()
+    }
+
+    /// Those of `nodes` that count as members. A CI job does not, as it leaves again soon.
+    pub(crate) fn without_ci_jobs(&self, mut nodes: Vec<NodeId>) -> Vec<NodeId> {
+        nodes.retain(|node| !self.context.view.is_temporary(*node));
+        nodes
+    }
+
+    pub(crate) fn connected_members(&self) -> Vec<NodeId> {
+        self.without_ci_jobs(self.context.connected())
+    }
+
+    pub(crate) fn names_of(&self, nodes: Vec<NodeId>) -> Vec<String> {
+        let name_of = |node| self.member.name_of(node);
+        nodes.into_iter().map(name_of).collect()
     }
 
     pub(crate) fn backlog(&self) -> Option<&UploadBacklog> {

@@ -14,20 +14,14 @@ pub(crate) fn check_granters(cluster: &Cluster, scopes: &Scopes) -> Result<(), F
     if !scopes.is_keyless() {
         return Ok(());
     }
-    let view = &cluster.context.view;
-    let outdated: Vec<String> = view
-        .members()
-        .iter()
-        .map(|member| member.node)
-        .filter(|node| !view.is_temporary(*node) && cluster.context.needs_upgrade(*node))
-        .map(|node| cluster.member.name_of(node))
-        .collect();
+    let mut outdated = cluster.without_ci_jobs(cluster.other_nodes());
+    outdated.retain(|node| cluster.context.needs_upgrade(*node));
     if outdated.is_empty() {
         return Ok(());
     }
     let message = format!(
         "these members run a version before 0.9.0, and may hand out the key in spite of --no-key: {}; upgrade or revoke them first",
-        outdated.join(", ")
+        cluster.names_of(outdated).join(", ")
     );
     Err(Failure::new(ErrorKind::Conflict, message))
 }

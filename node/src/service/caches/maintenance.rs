@@ -112,10 +112,9 @@ pub(crate) async fn collect_bucket(
     if keepers.is_empty() {
         return Err(no_bucket());
     }
-    let names = keepers.into_iter().map(|node| cluster.member.name_of(node));
     let message = format!(
         "only a keeper with `[s3]` collects the bucket: run this on {}",
-        names.collect::<Vec<_>>().join(" or ")
+        cluster.names_of(keepers).join(" or ")
     );
     Err(Failure::new(ErrorKind::BucketElsewhere, message))
 }

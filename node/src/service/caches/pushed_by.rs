@@ -81,11 +81,8 @@ pub(crate) async fn find_pushed_paths(
     let here = services.blocking(move |services| services.pushed_by(&by, &cache.name));
     let mut replies = vec![(services.local.identity().node_id(), Some(here.await?))];
     if let Some((shared, cluster)) = shared {
-        let members = cluster.context.view.members();
-        let mut readers: Vec<_> = members.iter().map(|member| member.node).collect();
-        readers.retain(|node| {
-            *node != cluster.context.me && cluster.context.view.may_read(*node, shared.id)
-        });
+        let mut readers = cluster.other_nodes();
+        readers.retain(|node| cluster.context.view.may_read(*node, shared.id));
         let dials = Semaphore::new(DIALS_MAX);
         let queries = readers
             .iter()

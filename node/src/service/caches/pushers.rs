@@ -64,20 +64,14 @@ impl Services {
 /// Lists all members, even revoked ones, and every node that a record of the cache names. Reads every record.
 pub(crate) fn known_nodes(services: &Services, cache: &Cache) -> Result<Vec<KnownNode>, Failure> {
     let (shared, cluster) = require_shared(services, cache)?;
+    let view = &cluster.context.view;
     let mut nodes: BTreeSet<NodeId> = cluster.member.names.nodes().into_iter().collect();
-    nodes.extend(
-        cluster
-            .context
-            .view
-            .directory()
-            .members()
-            .map(|member| member.node),
-    );
+    nodes.extend(view.directory().members().map(|member| member.node));
     let mut known = BTreeSet::new();
-    for hash in cluster.context.view.hashes(shared.id) {
-        for dot in cluster.context.view.dots(shared.id, &hash) {
+    for hash in view.hashes(shared.id) {
+        for dot in view.dots(shared.id, &hash) {
             nodes.insert(dot.node);
-            let record = cluster.context.view.path_at(dot);
+            let record = view.path_at(dot);
             for pusher in record.iter().flat_map(|record| record.pushers.iter()) {
                 let PusherView { node, name, .. } = services.pusher_view(pusher);
                 known.insert(KnownNode { node, name });

@@ -72,7 +72,7 @@ pub(crate) async fn set_rights(
         caches_to_rotate(&cluster.context, &member.scopes, &scopes)
     };
     let terms = (role, scopes.clone());
-    announce(cluster, member.node, terms, |rights| rights).await?;
+    announce(cluster, member.node, terms.clone(), |rights| rights).await?;
     let has_arrived = || async { !cluster.context.view.has_pending_rights(member.node) };
     cluster.context.network.reach(&[member.node]).await;
     // `reach` has dialed the member. Waiting is useless if no connection is open.
@@ -81,11 +81,11 @@ pub(crate) async fn set_rights(
     } else {
         !has_arrived().await
     };
+    let reply = rights_reply(cluster, &terms, pending).await;
     Ok(MemberRightsReply {
-        unheard: cluster.is_log_undelivered().await,
         unknown_caches: unknown_caches(&cluster.context, &scopes),
         keys_to_rotate,
-        ..rights_reply(role, &scopes, pending)
+        ..reply
     })
 }
 
@@ -105,7 +105,7 @@ pub(crate) async fn add_admin(
     context.network.reach(&[node]).await;
     let is_done =
         node == context.me || (context.is_connected(&node) && wait_until(context, has_key).await);
-    Ok(all_rights_reply(cluster, !is_done).await)
+    Ok(rights_reply(cluster, &all_rights(), !is_done).await)
 }
 
 /// Demotes an administrator to a keeper with all scopes. It deletes the cluster key when it learns of that.
@@ -124,7 +124,7 @@ pub(crate) async fn remove(
     announce(cluster, node, all_rights(), |rights| rights).await?;
     cluster.context.network.reach(&[node]).await;
     let pending = node != cluster.context.me && !cluster.context.is_connected(&node);
-    Ok(all_rights_reply(cluster, pending).await)
+    Ok(rights_reply(cluster, &all_rights(), pending).await)
 }
 
 /// Gives up this node's administrator rights before it leaves, so that it does not get them back by joining again.
@@ -204,24 +204,11 @@ pub(crate) fn parse_scopes(read: &[String], write: &[String]) -> Result<Scopes, 
 
 /// The original names of the cluster's public caches, with the first cache first.
 pub(crate) fn public_names(context: &ClusterContext) -> Vec<CachePattern> {
-    let mut names = Vec::new();
-    for cache in context.local.caches.shared() {
-        if cache.settings.public {
-            names.push(
-                cache
-                    .settings
-                    .founded_as
-                    .as_ref()
-                    .unwrap_or(&cache.name)
-                    .clone(),
-            );
-        }
-    }
-    names.sort_by_key(|name| name.as_str() != FIRST_CACHE);
-    names
-        .iter()
-        .filter_map(|name| name.as_str().parse().ok())
-        .collect()
+    let mut caches = context.local.caches.shared();
+    caches.retain(|cache| cache.settings.public);
+    caches.sort_by_key(|cache| cache.original_name().as_str() != FIRST_CACHE);
+    let names = caches.iter().map(|cache| cache.original_name().as_str());
+    names.filter_map(|name| name.parse().ok()).collect()
 }
 
 /// The patterns that match no cache of the cluster, and so may be misspelt.
@@ -272,21 +259,18 @@ fn require_other_admin(context: &ClusterContext, node: NodeId) -> Result<(), Fai
     Ok(())
 }
 
-async fn all_rights_reply(cluster: &Cluster, pending: bool) -> MemberRightsReply {
+async fn rights_reply(
+    cluster: &Cluster,
+    (role, scopes): &(Role, Scopes),
+    pending: bool,
+) -> MemberRightsReply {
     MemberRightsReply {
-        unheard: cluster.is_log_undelivered().await,
-        ..rights_reply(Role::Keeper, &Scopes::all(), pending)
-    }
-}
-
-fn rights_reply(role: Role, scopes: &Scopes, pending: bool) -> MemberRightsReply {
-    MemberRightsReply {
-        role: role.into(),
+        role: (*role).into(),
         read: patterns(scopes.read()),
         write: patterns(scopes.write()),
         no_key: scopes.is_keyless(),
         pending,
-        unheard: false,
+        unheard: cluster.is_log_undelivered().await,
         unknown_caches: Vec::new(),
         keys_to_rotate: Vec::new(),
     }

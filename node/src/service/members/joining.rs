@@ -220,12 +220,9 @@ async fn get_admitted(
 
 fn joined_caches(services: &Services, context: &ClusterContext) -> Vec<JoinedCache> {
     let known = context.view.caches();
-    let snapshot = services.local.caches.snapshot();
-    let shared = snapshot.values().filter(|cache| {
-        let id = cache.settings.shared_as;
-        known.iter().any(|(known, _, _)| Some(*known) == id)
-    });
-    let joined = shared.map(|cache| {
+    let mut shared = services.local.caches.shared();
+    shared.retain(|cache| known.iter().any(|(id, ..)| *id == cache.id));
+    let joined = shared.iter().map(|cache| {
         // For a cache this node owns, local settings may be newer than the cluster's.
         let view = cache.view();
         JoinedCache {

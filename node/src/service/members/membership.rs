@@ -147,13 +147,9 @@ fn would_lose_paths(count: u64, take_no_copies: &[String]) -> Failure {
 
 /// Names the connected members, except CI jobs, that keep only their own paths. They explain an incomplete handover.
 fn members_taking_no_copies(cluster: &Cluster) -> Vec<String> {
-    let mut members = cluster.context.connected();
-    let view = &cluster.context.view;
-    members.retain(|node| view.copy_policy(*node) == CopyPolicy::Own && !view.is_temporary(*node));
-    members
-        .iter()
-        .map(|node| cluster.member.name_of(*node))
-        .collect()
+    let mut members = cluster.connected_members();
+    members.retain(|node| cluster.context.view.copy_policy(*node) == CopyPolicy::Own);
+    cluster.names_of(members)
 }
 
 /// Ends the membership, and makes the shared caches local. Only those whose owner key (`owner_seed`) this node has keep
@@ -180,15 +176,12 @@ pub(crate) async fn detach(services: &Arc<Services>, cluster: Arc<Cluster>) -> R
         let caches = &local.caches;
         files.save_owned_keys(cluster.id)?;
         files.keep_id_until(cluster.id, id_kept_until(&cluster.context))?;
-        for cache in caches.snapshot().values() {
-            let Some(id) = cache.settings.shared_as else {
-                continue;
-            };
+        for cache in caches.shared() {
             // Before a rejoin has finished, the time of the first departure still applies.
             if cache.settings.left.is_none() {
                 log_failure(backdate_pins(&local.store, &cache.name));
             }
-            match files.owner_seed(&id)? {
+            match files.owner_seed(&cache.id)? {
                 Some(_) => caches.unshare(&cache.name, cluster.id)?,
                 None => caches.unshare_without_key(&cache.name, cluster.id)?,
             };
@@ -235,13 +228,10 @@ pub(crate) async fn revoke(services: &Arc<Services>, node: &str) -> Result<Revok
         // The bucket dates entries in whole seconds, and all that exist now must be older than the revocation.
         sleep(Duration::from_millis(1000 - unix_now_millis() % 1000)).await;
     }
-    let revocation = cluster
-        .context
-        .members
-        .sign_revocation(RevocationSubject::Node(node))?;
+    let members = Arc::clone(&cluster.context.members);
+    let revocation = members.sign_revocation(RevocationSubject::Node(node))?;
     let was_admin = cluster.context.members.view().is_admin(&node);
     let its_cert = cluster.context.view.directory().member(node).cloned();
-    let members = Arc::clone(&cluster.context.members);
     let local_copy = revocation.clone();
     // The revocation proceeds even if the tickets cannot be withdrawn.
     let withdrawn = blocking(move || {

@@ -82,10 +82,9 @@ pub(crate) async fn withdraw(
     log_withdrawal(&cluster.context, id).await?;
     // Any member can admit a node with an open ticket, so all of them must learn of the withdrawal.
     let admitting = if is_open {
-        let members = cluster.context.view.members();
-        members.iter().map(|member| member.node).collect()
+        cluster.other_nodes()
     } else {
-        cluster.context.view.admins().into_iter().collect()
+        cluster.context.view.admins()
     };
     let unheeding = find_unaware(&cluster, admitting).await;
     Ok(TicketRevokeReply { id, unheeding })
@@ -107,14 +106,13 @@ async fn log_withdrawal(context: &ClusterContext, ticket: NodeId) -> Result<(), 
 }
 
 /// The members that may still accept the ticket, because the withdrawal has not reached them.
-async fn find_unaware(cluster: &Cluster, mut admitting: BTreeSet<NodeId>) -> Vec<UnawareMember> {
-    admitting.remove(&cluster.context.me);
-    let (connected, mut away): (BTreeSet<_>, BTreeSet<_>) = admitting
-        .iter()
-        .partition(|node| cluster.context.is_connected(node));
+async fn find_unaware(cluster: &Cluster, admitting: Vec<NodeId>) -> Vec<UnawareMember> {
+    let context = &cluster.context;
+    let others = admitting.into_iter().filter(|node| *node != context.me);
+    let (connected, away): (Vec<_>, Vec<_>) = others.partition(|node| context.is_connected(node));
     // A disconnected CI job's node never comes back, so it is left out.
-    away.retain(|node| !cluster.context.view.is_temporary(*node));
-    away.extend(deliver_log(&cluster.context, connected).await);
+    let mut away = BTreeSet::from_iter(cluster.without_ci_jobs(away));
+    away.extend(deliver_log(context, connected.into_iter().collect()).await);
     away.into_iter()
         .map(|node| UnawareMember {
             node,

@@ -238,12 +238,11 @@ impl RemoteSigningJob {
     ///
     /// **Errors**: no member may both have the key and see the token.
     async fn find_signers(&self) -> Result<(Vec<NodeId>, bool), PublishError> {
-        let view = self.cluster.context.view.clone();
-        let me = self.cluster.context.me;
+        let cluster = Arc::clone(&self.cluster);
         let cache = self.cache.id;
         let find = move || {
-            let members = view.members().into_iter().map(|member| member.node);
-            let writers = members.filter(|node| *node != me && view.may_sign(*node, cache));
+            let others = cluster.other_nodes().into_iter();
+            let writers = others.filter(|node| cluster.context.view.may_sign(*node, cache));
             rank(cache.as_bytes(), writers)
         };
         let writers = blocking(find).await;

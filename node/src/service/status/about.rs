@@ -9,7 +9,6 @@ use crate::api::command_hints::{NodeLocation, ShellContext, quote};
 use crate::api::failure::Failure;
 use crate::api::inspect::{MachineShell, NodeSummary, ReadableCache};
 use crate::auth::Caller;
-use crate::cluster::network::names::{NodeLabel, agent_string};
 use crate::local_node::{LocalNode, retention_period};
 use crate::service::Services;
 use crate::service::state::probes::ProbeFreshness;
@@ -63,8 +62,7 @@ pub(crate) async fn describe_node(
         problems,
     };
     if admin {
-        about.machine =
-            NodeLabel::from_agent(&agent_string(local.config.cluster.name.as_deref())).name;
+        about.machine = services.name_of(local.identity().node_id());
         about.cluster = cluster.map(|cluster| cluster.name.clone());
     }
     Ok(about)

@@ -88,12 +88,7 @@ pub(crate) async fn diagnose(
         && let Some(served) = &mut served
         && let Some(cluster) = services.cluster.get()
     {
-        let holders = cluster
-            .member
-            .finder
-            .holders(&served.info.nar_hash)
-            .into_iter();
-        served.holders = holders.map(|node| cluster.member.name_of(node)).collect();
+        served.holders = cluster.names_of(cluster.member.finder.holders(&served.info.nar_hash));
     }
     let mut diagnosis = PathDiagnosis {
         served,
@@ -112,9 +107,8 @@ pub(crate) async fn diagnose(
             diagnosis.miss.get_or_insert(MissReason::Unknown);
         }
         if miss == Some(MissReason::BucketUnreachable) {
-            let readers = cluster.context.bucket_readers(shared.id).into_iter();
-            diagnosis.bucket_readers =
-                Some(readers.map(|node| cluster.member.name_of(node)).collect());
+            let readers = cluster.context.bucket_readers(shared.id);
+            diagnosis.bucket_readers = Some(cluster.names_of(readers));
         }
     }
     if diagnosis.served.is_none() {
@@ -185,11 +179,11 @@ async fn query_members(
     hash: StorePathHash,
     diagnosis: &mut PathDiagnosis,
 ) {
-    let context = cluster.context.clone();
+    let queried = Arc::clone(cluster);
     let (record, members, audience) = blocking(move || {
-        let certificates = context.view.members();
-        let mut members: Vec<NodeId> = certificates.iter().map(|member| member.node).collect();
-        members.retain(|node| *node != context.me && context.view.may_read(*node, cache));
+        let context = &queried.context;
+        let mut members = queried.other_nodes();
+        members.retain(|node| context.view.may_read(*node, cache));
         let audience = context.audience((cache, hash), members.clone());
         (context.view.path(cache, &hash), members, audience)
     })

@@ -59,13 +59,13 @@ pub(crate) async fn add_reports(services: &Arc<Services>, peers: &mut [PeerView]
 /// Counts the other connected members that report an error or a warning. It is 0 unless this is an administrator.
 pub(crate) async fn count_members_with_problems(services: &Arc<Services>) -> u64 {
     let cluster = services.cluster.get();
-    if !cluster.is_some_and(|cluster| cluster.context.members.is_admin()) {
+    let Some(cluster) = cluster.filter(|cluster| cluster.context.members.is_admin()) else {
         return 0;
-    }
+    };
     let reports = &services.health_reports;
     let mut members = services.blocking(|services| peer_views(services)).await;
-    members.retain(|peer| peer.state == PeerState::Connected && !peer.temporary);
-    let nodes: Vec<NodeId> = members.iter().map(|peer| peer.node).collect();
+    let nodes = cluster.connected_members();
+    members.retain(|peer| nodes.contains(&peer.node));
     // Anybody can read the metrics, so a member with a recent report is not asked again.
     members.retain(|peer| reports.latest_report(&peer.node).is_none());
     add_reports(services, &mut members).await;

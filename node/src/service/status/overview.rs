@@ -112,27 +112,20 @@ pub(crate) async fn status_with_stalls(
             .await,
     };
     let mut problems = health::find_problems(&status, &peers, &gc, unix_now());
-    problems.extend(
-        services
-            .unapplied
-            .lock()
-            .iter()
-            .map(health::unapplied_problem),
-    );
+    for cause in services.unapplied.lock().iter() {
+        problems.push(health::unapplied_problem(cause));
+    }
     let refused_reads = services.refused_reads.lock().clone();
     for (cache, reads) in &refused_reads {
         problems.push(health::refused_reads_problem(cache, *reads));
     }
     if status.stayed_builds > 0 {
-        problems.extend(
-            services
-                .blocking(|services| unchosen_builds_problem(services))
-                .await,
-        );
+        let unchosen = services.blocking(|services| unchosen_builds_problem(services));
+        problems.extend(unchosen.await);
     }
     problems.extend(stalls.problems());
-    if let Some(sources) = services.resolver.cluster.get() {
-        problems.extend(health::check_held_requests(&sources.held.stalled()));
+    if let Some(cluster) = services.cluster.get() {
+        problems.extend(health::check_held_requests(&cluster.sources.held.stalled()));
     }
     problems.extend(services.blocking(|services| dropped_caches(services)).await);
     let unmet = services.blocking(|services| unmet_prerequisites(&services.local.config));
@@ -215,8 +208,8 @@ pub(crate) async fn cluster_view(services: &Arc<Services>) -> Result<ClusterView
         forked: is_forked(&cluster.context),
         issuer: cluster.context.members.is_admin(),
         keeper: certified == Some(MemberRole::Keeper),
-        members: count_members(&cluster.context),
-        connected: connected_members(&cluster.context).len() as u64,
+        members: count_members(&cluster),
+        connected: cluster.connected_members().len() as u64,
         addresses: addresses.iter().map(ToString::to_string).collect(),
         taken_port,
         caches: caches.collect(),
@@ -251,8 +244,8 @@ pub(crate) fn cluster_summary(services: &Services) -> Option<ClusterStatus> {
     let stalled = (shortage.paths > 0).then(|| unix_now().saturating_sub(shortage.since));
     Some(ClusterStatus {
         name: cluster.name.clone(),
-        members: count_members(&cluster.context),
-        connected: connected_members(&cluster.context).len() as u64,
+        members: count_members(&cluster),
+        connected: cluster.connected_members().len() as u64,
         banned: cluster.context.banned_count(),
         renamed: renamed_caches(services),
         certificate_expires: cluster.context.members.certificate_expires(),
@@ -346,19 +339,11 @@ fn lapsing_members(cluster: &Cluster) -> Vec<String> {
 
 /// Number of members, without other nodes' CI jobs. This node counts even before its log shows it, unless it is
 /// excluded (revoked or forked).
-fn count_members(context: &ClusterContext) -> u64 {
-    let me = context.me;
-    let mut known = context.view.members();
-    known.retain(|member| member.node == me || !context.view.is_temporary(member.node));
-    let is_counted = known.iter().any(|member| member.node == me) || context.view.is_excluded(me);
-    known.len() as u64 + u64::from(!is_counted)
-}
-
-/// The other members that are connected, without CI jobs.
-fn connected_members(context: &ClusterContext) -> Vec<NodeId> {
-    let mut nodes = context.connected();
-    nodes.retain(|node| !context.view.is_temporary(*node));
-    nodes
+fn count_members(cluster: &Cluster) -> u64 {
+    let ClusterContext { me, view, .. } = &cluster.context;
+    let is_listed = view.members().iter().any(|member| member.node == *me);
+    let others = cluster.without_ci_jobs(cluster.other_nodes());
+    others.len() as u64 + u64::from(is_listed || !view.is_excluded(*me))
 }
 
 /// Lists the cluster's caches that have another name here, because their original one (`founded_as`) was taken.

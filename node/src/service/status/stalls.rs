@@ -269,18 +269,13 @@ fn stalled_logs(services: &Services) -> Vec<Problem> {
             PendingLogWork::Fetch(member) => ahead.push(cluster.member.name_of(member)),
         }
     }
-    let too_long: Vec<String> = cluster
-        .context
-        .view
-        .members()
-        .iter()
-        .filter(|member| cluster.context.view.is_too_long(member.node))
-        .map(|member| cluster.member.name_of(member.node))
-        .collect();
+    let members = cluster.context.view.members();
+    let mut too_long: Vec<_> = members.iter().map(|member| member.node).collect();
+    too_long.retain(|node| cluster.context.view.is_too_long(*node));
     if !too_long.is_empty() {
         problems.push(Warning.of(
             "This node misses new paths of members whose logs are too long",
-            too_long.join(", "),
+            cluster.names_of(too_long).join(", "),
             "Raise `mesh.log-max` and restart the node, or remove paths of those members.",
         ));
     } else if !ahead.is_empty() {
