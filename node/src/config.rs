@@ -132,10 +132,8 @@ impl UpstreamConfig {
     pub(crate) fn root_and_login(&self) -> (Url, Option<ServerLogin>) {
         let (root, source) = if self.url.scheme() == "s3" {
             let (root, region) = bucket_location(&self.url).expect("the configuration was checked");
-            let key_files = match (&self.access_key_id_file, &self.secret_access_key_file) {
-                (Some(id), Some(secret)) => Some((id.clone(), secret.clone())),
-                _ => None,
-            };
+            let id = self.access_key_id_file.clone();
+            let key_files = id.zip(self.secret_access_key_file.clone());
             (root, Some(LoginSource::S3 { region, key_files }))
         } else {
             let netrc = self.netrc_file.clone().map(LoginSource::Netrc);
@@ -334,17 +332,15 @@ impl ConfigLayers {
 
         let http = &mut config.http;
         let nix = &mut config.nix_store;
-        http.tls = if let Some(certificate) = &http.tls_certificate
+        if let Some(certificate) = &http.tls_certificate
             && let Some(key) = &http.tls_key
         {
-            Some(TlsConfig {
+            http.tls = Some(TlsConfig {
                 listen: http.tls_listen,
                 certificate: certificate.clone(),
                 key: key.clone(),
-            })
-        } else {
-            None
-        };
+            });
+        }
 
         for (_, pattern) in config.oidc.iter().flat_map(|oidc| &oidc.claims) {
             if let Some(found) = RegexLikePattern::detect(pattern) {
@@ -489,13 +485,8 @@ fn parse_bucket(table: &SettingsTable) -> Result<Option<S3Config>, ConfigError> 
         return S3Config::read(&rest).map(|_| None);
     }
     let mut config = S3Config::read(table)?;
-    config.key_files = if let Some(id) = &config.access_key_id_file
-        && let Some(secret) = &config.secret_access_key_file
-    {
-        Some((id.clone(), secret.clone()))
-    } else {
-        None
-    };
+    let id = config.access_key_id_file.clone();
+    config.key_files = id.zip(config.secret_access_key_file.clone());
     // Only the form of the options is checked, so empty credentials suffice.
     let Err(error) = s3::options(&config, S3Credentials::new("", "")).check() else {
         return Ok(Some(config));

@@ -46,7 +46,7 @@ pub struct VerifyReport {
 }
 
 /// A NAR that cannot be served completely.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct DamagedNar {
     pub nar_hash: NarHash,
     /// Paths that need it, as `cache/path`; push them again to heal it.

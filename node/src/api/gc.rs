@@ -74,16 +74,7 @@ pub struct GcStatus {
     pub bucket: Option<BucketGcStatus>,
 }
 
-/// A collection's progress in deleting and rewriting packs.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct GcProgress {
-    /// Packs removed so far.
-    pub packs_done: u64,
-    /// Packs removed or selected for removal; equals `packs_done` when idle.
-    pub packs: u64,
-    /// Bytes given back to the file system.
-    pub freed_bytes: u64,
-}
+pub type GcProgress = attic_store::CollectionProgress;
 
 /// Results of this node's bucket collections since startup.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

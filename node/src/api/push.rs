@@ -28,7 +28,7 @@ pub struct PlanRequest {
     #[serde(default, skip_serializing_if = "is_default")]
     pub dry_run: bool,
     /// The paths that the client has not built, and sends only because others need them. It is not recorded as their
-    /// pusher. Nodes before 0.4.0 refuse a plan that has any.
+    /// pusher.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub references: BTreeSet<StorePathHash>,
 }
@@ -214,7 +214,7 @@ pub struct SessionGrant {
     /// Whether `/missing` takes [`wire::ChunkProof`](super::wire::ChunkProof)s, not ids. True except for the admin.
     #[serde(default, skip_serializing_if = "is_default")]
     pub prove_chunks: bool,
-    /// Whether a commit may have [`CommitPath::build_seconds`], which older nodes refuse.
+    /// Always true. Without it, the command line of 0.9.0 sends no [`CommitPath::build_seconds`].
     #[serde(default, skip_serializing_if = "is_default")]
     pub takes_build_times: bool,
 }

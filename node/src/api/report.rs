@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use attic_store::{CollectReport, CollectionProgress, VerifyReport};
+use attic_store::{CollectReport, VerifyReport};
 
-use crate::api::gc::{GcProgress, GcReply};
-use crate::api::verify::{DAMAGED_LISTED_MAX, DamagedNar, VerifyReply};
+use crate::api::gc::GcReply;
+use crate::api::verify::{DAMAGED_LISTED_MAX, VerifyReply};
 
 /// Leaves the fields about expiry and the S3 bucket empty, because the store knows nothing of them.
 pub(crate) fn gc_reply(report: &CollectReport, dry_run: bool, took: Duration) -> GcReply {
@@ -24,20 +24,8 @@ pub(crate) fn gc_reply(report: &CollectReport, dry_run: bool, took: Duration) ->
     }
 }
 
-pub(crate) fn gc_progress(progress: CollectionProgress) -> GcProgress {
-    GcProgress {
-        packs_done: progress.packs_done,
-        packs: progress.packs,
-        freed_bytes: progress.freed_bytes,
-    }
-}
-
 pub(crate) fn verify_reply(report: &VerifyReport, took: Duration) -> VerifyReply {
     let listed = report.damaged_nars.iter().take(DAMAGED_LISTED_MAX);
-    let damaged = listed.map(|nar| DamagedNar {
-        nar_hash: nar.nar_hash,
-        paths: nar.paths.clone(),
-    });
     VerifyReply {
         packs: report.packs,
         records: report.records,
@@ -46,7 +34,7 @@ pub(crate) fn verify_reply(report: &VerifyReport, took: Duration) -> VerifyReply
         damaged_records: report.damaged_records,
         spare_records: report.spare_records,
         damaged_nars: report.damaged_nars.len() as u64,
-        damaged: damaged.collect(),
+        damaged: listed.cloned().collect(),
         healed_nars: report.healed_nars,
         millis: millis(took),
     }

@@ -1,7 +1,7 @@
 //! Admin API types for `verify`, which re-hashes the stored data and can repair it. A record here is one chunk in a
 //! pack, not an entry of a log.
 
-use attic_store::NarHash;
+pub use attic_store::DamagedNar;
 use serde::{Deserialize, Serialize};
 
 /// Re-hashes all stored data. Responds when finished.
@@ -32,14 +32,6 @@ pub struct VerifyReply {
     /// NARs that were damaged and are intact again.
     pub healed_nars: u64,
     pub millis: u64,
-}
-
-/// One NAR that cannot be served.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DamagedNar {
-    pub nar_hash: NarHash,
-    /// Paths that need it, as `cache/path`: push them again to heal it.
-    pub paths: Vec<String>,
 }
 
 pub const DAMAGED_LISTED_MAX: usize = 1000;

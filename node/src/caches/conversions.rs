@@ -90,7 +90,7 @@ impl CachePatch {
 }
 
 impl Cache {
-    /// Returns the API view. Callers fill in `ended_keys`, `unshared_because` and `older_writers` where they apply.
+    /// Returns the API view. Callers fill in `ended_keys` and `unshared_because` where they apply.
     pub(crate) fn view(&self) -> CacheView {
         let texts = |keys: &[PublicKey]| keys.iter().map(PublicKey::to_string).collect();
         let settings = &self.settings;

@@ -19,7 +19,6 @@ use crate::api::ErrorKind;
 use crate::api::caveats::WithCaveats;
 use crate::api::failure::Failure;
 use crate::api::pushers::{KnownNode, MemberPushes};
-use crate::api::report::gc_progress;
 use crate::api::rights::Rights;
 use crate::api::{
     CacheCreateRequest, CachePatch, CacheView, GcReply, GcStatus, KeyImport, KeyRotate, NodeStatus,
@@ -508,7 +507,7 @@ async fn gc(server: AppState, request: Request) -> ApiResult<GcReply> {
 
 async fn gc_status(server: AppState) -> Json<GcStatus> {
     let mut status = server.services.jobs.history.status();
-    status.progress = gc_progress(server.local.store.collect_progress());
+    status.progress = server.local.store.collect_progress();
     Json(status)
 }
 

@@ -128,7 +128,7 @@ async fn plan(
     Ok(Json(plan_push(push, plan, &server.commits).await?))
 }
 
-/// Tells which paths are private, so that a push to a public cache can omit them. Older clients get a plain list.
+/// Tells which paths are private, so that a push to a public cache can omit them.
 async fn query_private_paths(
     server: AppState,
     caller: Extension<Caller>,

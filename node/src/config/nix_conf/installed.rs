@@ -4,10 +4,9 @@
 //! the push queue. A second one names the operator's own hook, which called ours when root last checked it.
 
 use std::fs;
-use std::io::ErrorKind;
 use std::path::Path;
 
-use super::{SettingAssignment, read_assignments};
+use super::{SettingAssignment, assignments_in};
 
 /// The difference between the record and Nix's settings.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -22,15 +21,10 @@ impl LostSettings {
     /// Compares `record` with `conf`. Finds nothing without a record, or if this user may not read `conf`. Blocks.
     pub(crate) fn find(record: &Path, conf: &Path, queue: &Path) -> Self {
         let mut lost = Self::default();
-        let mut recorded = Vec::new();
-        read_assignments(record, 0, &mut recorded);
-        if recorded.is_empty()
-            || fs::read(conf).is_err_and(|error| error.kind() != ErrorKind::NotFound)
-        {
+        let recorded = assignments_in(record).unwrap_or_default();
+        let Some(present) = assignments_in(conf) else {
             return lost;
-        }
-        let mut present = Vec::new();
-        read_assignments(conf, 0, &mut present);
+        };
         for line in &recorded {
             let is_there = present.iter().any(|other| is_equivalent(other, line));
             if !is_there && line.name != HOOK && !lost.settings.contains(&line.name) {
@@ -55,13 +49,11 @@ impl LostSettings {
 /// Whether automatic pushing is off on purpose: no post-build-hook fills `queue`, and `install` has recorded none.
 /// Returns `false` in case of doubt. Blocks on the disk.
 pub(crate) fn is_push_off(record: &Path, conf: &Path, queue: &Path) -> bool {
-    let mut recorded = Vec::new();
-    read_assignments(record, 0, &mut recorded);
+    let recorded = assignments_in(record).unwrap_or_default();
     if !hooks(&recorded).is_empty() || fs::read(conf).is_err() {
         return false;
     }
-    let mut present = Vec::new();
-    read_assignments(conf, 0, &mut present);
+    let present = assignments_in(conf).unwrap_or_default();
     match hooks(&present).pop().filter(|hook| !hook.is_empty()) {
         Some(hook) => hook_fills_queue(&hook, "attic-node hook", queue) == Some(false),
         None => true,
