@@ -121,6 +121,19 @@ impl<'a> CacheContents<'a> {
         Ok(record.is_some_and(|record| record.info.nar_hash == info.nar_hash))
     }
 
+    /// Whether a member has announced the path with this NAR. This reads no record.
+    pub(crate) fn is_announced(&self, hash: &StorePathHash, nar: &NarHash) -> bool {
+        self.shared.as_ref().is_some_and(|(id, view)| {
+            let versions = view.directory().versions(*id, *hash);
+            versions.contains(&NarTag::of(nar))
+        })
+    }
+
+    pub(crate) fn is_kept_elsewhere(&self, hash: &StorePathHash) -> bool {
+        let shared = self.shared.as_ref();
+        shared.is_some_and(|(id, view)| view.is_kept_elsewhere(*id, hash))
+    }
+
     fn record(&self, hash: &StorePathHash) -> Option<PathRecord> {
         let (id, view) = self.shared.as_ref()?;
         view.path(*id, hash)

@@ -70,18 +70,9 @@ impl Publisher {
     /// Publishes paths with one commit. Results are in the order of `infos`: `Ok` paths are durable and visible,
     /// failed paths changed nothing. If the batch exceeds the quota, no path is published.
     ///
-    /// The caller's lease on the NARs must live until this returns, so that they are not collected.
+    /// The caller's lease on the NARs must live until this returns, so that they are not collected. `push` is
+    /// `None` for a path that the node has fetched.
     pub(crate) fn publish(
-        &self,
-        cache: &Cache,
-        infos: Vec<PathInfo>,
-        arrival: PathArrival,
-    ) -> Vec<PublishResult> {
-        self.publish_with_pusher(cache, infos, arrival, None)
-    }
-
-    /// Like [`publish`](Self::publish), and records the pusher. `push` is `None` for a path that the node has fetched.
-    pub(crate) fn publish_with_pusher(
         &self,
         cache: &Cache,
         infos: Vec<PathInfo>,

@@ -3,11 +3,9 @@
 //! A join passes through `joining` (admission), `first_sync` (fetching the logs) and `cache_names` (name conflicts).
 
 pub(crate) mod admins;
-pub(crate) mod adopt_bucket;
 pub(crate) mod backup;
 pub(crate) mod cache_names;
 pub(crate) mod declared_config;
-mod fetch_all;
 pub(crate) mod first_sync;
 mod former_id;
 pub(crate) mod joining;

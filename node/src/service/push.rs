@@ -184,8 +184,7 @@ impl Push {
         let state = match signing {
             Some(signing) => PublicationState::Unsigned(Box::new(signing), infos),
             None => {
-                let results =
-                    publisher.publish_with_pusher(cache, infos, arrival, Some(attribution));
+                let results = publisher.publish(cache, infos, arrival, Some(attribution));
                 // An uploaded link to debug info may be waiting for one of these paths.
                 services.local.unattached_uploads.on_path_added();
                 PublicationState::Done(results)

@@ -140,7 +140,7 @@ async fn publish(member: &TestMember, number: u8, references: &[u8]) {
     let published = member.publish_by("main", number, vec![number], |services, cache, mut info| {
         info.references = references;
         let publisher = &services.local.publisher;
-        let results = publisher.publish(cache, vec![info], PathArrival::Pushed);
+        let results = publisher.publish(cache, vec![info], PathArrival::Pushed, None);
         assert!(results[0].is_ok(), "{results:?}");
     });
     published.await;

@@ -33,7 +33,7 @@ impl TestMember {
             let references = references(count);
             let info = PathInfo { references, ..info };
             let publisher = &services.local.publisher;
-            let outcomes = publisher.publish(cache, vec![info], PathArrival::Pushed);
+            let outcomes = publisher.publish(cache, vec![info], PathArrival::Pushed, None);
             assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");
         };
         self.publish_by(cache, 2, noise("many", 1000), publish)

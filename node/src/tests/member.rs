@@ -259,8 +259,7 @@ impl TestMember {
         self.publish_by(cache, number, contents, |services, cache, info| {
             let publisher = &services.local.publisher;
             let push = services.own_push(&Caller::Admin);
-            let outcomes =
-                publisher.publish_with_pusher(cache, vec![info], PathArrival::Put, Some(&push));
+            let outcomes = publisher.publish(cache, vec![info], PathArrival::Put, Some(&push));
             assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");
         })
         .await

@@ -160,8 +160,7 @@ async fn a_path_is_not_with_the_team_while_a_full_or_paused_server_is_missing_a_
             .insert(StorePath::new(library, "file").unwrap());
         let push = services.own_push(&Caller::Admin);
         let publisher = &services.local.publisher;
-        let outcomes =
-            publisher.publish_with_pusher(cache, vec![info], PathArrival::Put, Some(&push));
+        let outcomes = publisher.publish(cache, vec![info], PathArrival::Put, Some(&push));
         assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");
     };
     let (app, _) = laptop

@@ -37,7 +37,7 @@ async fn a_quota_is_the_nodes_own_and_bounds_no_copies() {
     let contents = noise("pushed", 1000);
     two.publish_by("main", 2, contents, move |services, cache, info| {
         let publisher = &services.local.publisher;
-        let outcomes = publisher.publish(cache, vec![info.clone()], PathArrival::Pushed);
+        let outcomes = publisher.publish(cache, vec![info.clone()], PathArrival::Pushed, None);
         assert!(
             matches!(outcomes[..], [Err(PublishError::Quota(_, 5000))]),
             "{outcomes:?}"
@@ -48,7 +48,7 @@ async fn a_quota_is_the_nodes_own_and_bounds_no_copies() {
             ..record.clone()
         };
         let infos = vec![wrong, record.clone(), record, info];
-        let outcomes = publisher.publish(cache, infos, PathArrival::Pushed);
+        let outcomes = publisher.publish(cache, infos, PathArrival::Pushed, None);
         assert!(outcomes.iter().all(Result::is_err), "{outcomes:?}");
     })
     .await;

@@ -46,7 +46,10 @@ impl TestMember {
                 if let Some(key) = key {
                     info.add_signature(key.sign(info.fingerprint(&StoreDir::default()).as_ref()));
                 }
-                let outcomes = services.local.publisher.publish(cache, vec![info], arrival);
+                let outcomes = services
+                    .local
+                    .publisher
+                    .publish(cache, vec![info], arrival, None);
                 sender.send(outcomes[0].is_ok()).unwrap();
             },
         )

@@ -355,7 +355,7 @@ async fn a_key_that_is_retired_during_a_push_does_not_sign() {
         let mut outcomes =
             local
                 .publisher
-                .publish(at_start, vec![info.clone()], PathArrival::Pushed);
+                .publish(at_start, vec![info.clone()], PathArrival::Pushed, None);
         outcomes.remove(0).unwrap();
         assert_newest_alone("the push");
         local.publisher.adopt_signatures(at_start, &info).unwrap();

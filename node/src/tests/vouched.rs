@@ -38,7 +38,7 @@ async fn a_writers_wrong_manifest_reaches_the_client_and_not_the_store() {
     let published = writer.run_blocking(move |services| {
         let push = services.own_push(&Caller::Admin);
         let publisher = &services.local.publisher;
-        publisher.publish_with_pusher(&cache, vec![info], PathArrival::Put, Some(&push))
+        publisher.publish(&cache, vec![info], PathArrival::Put, Some(&push))
     });
     published.await.remove(0).unwrap();
 

@@ -46,7 +46,7 @@ impl PathToPublish {
         let name = cache.name.clone();
         let published = match kind {
             PublicationKind::New(publisher, arrival) => {
-                let added = blocking(move || publisher.publish(&cache, vec![info], arrival));
+                let added = blocking(move || publisher.publish(&cache, vec![info], arrival, None));
                 added.await.into_iter().collect()
             }
             PublicationKind::Replica {

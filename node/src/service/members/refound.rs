@@ -3,12 +3,13 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use attic_store::CacheName;
+use attic_store::{CacheName, StorePathHash};
+use futures::{StreamExt, stream};
 
 use crate::api::ErrorKind;
 use crate::api::admins::{ReplaceClusterReply, ReplaceClusterRequest};
 use crate::api::failure::Failure;
-use crate::caches::CacheError;
+use crate::caches::{CacheError, SharedCache};
 use crate::cluster::caches::steps::ApplyStep;
 use crate::cluster::log_writer::HasLogWriter;
 use crate::jobs::keys::retire::retire_local_keys;
@@ -16,8 +17,8 @@ use crate::local_node::LocalNode;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::service::members::admins::require_admin;
-use crate::service::members::fetch_all::fetch_all;
 use crate::service::members::membership::{detach, found_cluster};
+use crate::sys::task::blocking;
 
 /// Fetches all paths, leaves the old cluster, signs the paths with new keys, and founds a new cluster with the caches.
 pub(crate) async fn refound(
@@ -86,12 +87,41 @@ async fn fetch_paths(cluster: &Cluster) -> (u64, u64) {
                 .collect::<Vec<_>>()
         });
         let hashes = listed.await;
+        let fetches = stream::iter(hashes.clone()).map(|hash| fetch(cluster, &cache, hash));
+        fetches.buffer_unordered(DOWNLOADS_AT_ONCE).count().await;
+        // A size cap may have evicted the first ones meanwhile.
         let count = hashes.len() as u64;
-        let here = fetch_all(cluster, &cache, hashes).await.len() as u64;
+        let here = cluster.context.blocking(move |context| {
+            let rows = hashes
+                .iter()
+                .map(|hash| context.local.store.path(&cache.name, hash));
+            rows.filter(|row| matches!(row, Ok(Some(_)))).count() as u64
+        });
+        let here = here.await;
         stored += here;
-        lost = lost + count - here;
+        lost += count - here;
     }
     (stored, lost)
+}
+
+/// Downloads one path if it is missing and fits into the store. It counts against `copy_permits`, the limit on
+/// concurrent downloads of the copies that other members ask this node to keep.
+async fn fetch(cluster: &Cluster, cache: &SharedCache, hash: StorePathHash) -> Option<()> {
+    let store = cluster.context.local.store.clone();
+    let name = cache.name.clone();
+    let stored = blocking(move || store.path(&name, &hash)).await.ok()?;
+    if stored.is_some() {
+        return Some(());
+    }
+    let paths = &cluster.sources.paths;
+    let finder = &cluster.member.finder;
+    let record = finder.find_announced_or_query(cache.id, hash).await?;
+    let nar = paths.nar_for_copy(cache, record);
+    if !paths.can_keep(&*nar).await {
+        return None;
+    }
+    let _permit = paths.copy_permits.acquire().await.ok()?;
+    paths.store(nar).await.map(drop)
 }
 
 /// Gives a cache a new key, signs its paths with it, and retires all old keys, which the thief may have.
@@ -99,3 +129,5 @@ fn replace_keys(local: &LocalNode, name: &CacheName) -> Result<(), CacheError> {
     let cache = local.caches.replace_key(name, None, None)?;
     retire_local_keys(local, &cache, &cache.settings.old_public_keys)
 }
+
+const DOWNLOADS_AT_ONCE: usize = 16;

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use attic_p2p::ids::{CacheId, NodeId};
-use attic_p2p::record::NarTag;
 use attic_store::chunker::CHUNKER_VERSION;
 use attic_store::{Store, StoreError, StorePathHash};
 use data_encoding::HEXLOWER;
@@ -16,7 +15,6 @@ use crate::api::quarantine::QuarantinedContents;
 use crate::api::{PlanPath, PlanRequest, PushPlanReply, SessionGrant};
 use crate::auth::Caller;
 use crate::caches::Cache;
-use crate::caches::contents::CacheContents;
 use crate::caches::removals::QuarantineTimes;
 use crate::cluster::requests::countersign::reach_signer;
 use crate::service::Services;
@@ -110,12 +108,21 @@ fn compare_with_cache(push: &Push, plan: &PlanRequest) -> Result<PushPlanReply, 
     }
     let mut unannounced = hashes(&paths.present);
     unannounced.retain(|hash| is_unannounceable(services, cache, hash));
+    let contents = local.contents(cache);
+    let mut removed = Vec::new();
+    let mut published = Vec::new();
     let mut in_cluster = Vec::new();
-    if plan.dry_run {
-        in_cluster = hashes(&paths.absent);
-        in_cluster.retain(|hash| is_stored_elsewhere(services, cache, hash));
+    for PlanPath { hash, nar_hash, .. } in &paths.absent {
+        if contents.would_undo_removal(hash, nar_hash)? {
+            removed.push(*hash);
+        }
+        if contents.is_announced(hash, nar_hash) {
+            published.push(*hash);
+        }
+        if plan.dry_run && contents.is_kept_elsewhere(hash) {
+            in_cluster.push(*hash);
+        }
     }
-    let removed = removed_paths(&local.contents(cache), &paths.absent)?;
     let quarantined = quarantines.keys().copied().collect();
     let mut quarantined_contents = BTreeMap::new();
     let mut quarantined_by_pusher = BTreeSet::new();
@@ -145,7 +152,7 @@ fn compare_with_cache(push: &Push, plan: &PlanRequest) -> Result<PushPlanReply, 
         quarantined_at,
         quarantined_contents,
         quarantined_by_pusher,
-        published: published_paths(services, cache, &paths.absent),
+        published,
         in_cluster,
         untold: unannounced,
         skip_signed_by: view.skip_signed_by,
@@ -265,39 +272,6 @@ impl CiJobSkipCheck {
 
 fn hashes(paths: &[&PlanPath]) -> Vec<StorePathHash> {
     paths.iter().map(|path| path.hash).collect()
-}
-
-fn removed_paths(
-    contents: &CacheContents<'_>,
-    absent: &[&PlanPath],
-) -> Result<Vec<StorePathHash>, Failure> {
-    let mut removed = Vec::new();
-    for path in absent {
-        if contents.would_undo_removal(&path.hash, &path.nar_hash)? {
-            removed.push(path.hash);
-        }
-    }
-    Ok(removed)
-}
-
-/// Returns the `absent` paths that a member has already announced with the same NAR.
-fn published_paths(services: &Services, cache: &Cache, absent: &[&PlanPath]) -> Vec<StorePathHash> {
-    let Some((shared, cluster)) = services.as_shared(cache) else {
-        return Vec::new();
-    };
-    let directory = cluster.context.view.directory();
-    let is_published = |path: &&&PlanPath| {
-        let versions = directory.versions(shared.id, path.hash);
-        versions.contains(&NarTag::of(&path.nar_hash))
-    };
-    let published = absent.iter().filter(is_published);
-    published.map(|path| path.hash).collect()
-}
-
-fn is_stored_elsewhere(services: &Services, cache: &Cache, hash: &StorePathHash) -> bool {
-    services
-        .as_shared(cache)
-        .is_some_and(|(shared, cluster)| cluster.context.view.is_kept_elsewhere(shared.id, hash))
 }
 
 /// Whether a path's record is too long to be announced to the cluster, so that only this node serves it.

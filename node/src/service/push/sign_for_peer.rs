@@ -148,7 +148,7 @@ fn sign(
         };
         services.record_pusher(&caller, &cache, from_ref(&info))?;
         let publisher = &local.publisher;
-        let published = publisher.publish_with_pusher(&cache, vec![info], arrival, Some(&push));
+        let published = publisher.publish(&cache, vec![info], arrival, Some(&push));
         published.into_iter().collect::<Result<(), _>>()?;
     }
     let record = cluster.member.announcer.path_record(&cache, &hash)?;

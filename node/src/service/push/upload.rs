@@ -1,6 +1,5 @@
 //! Takes the uploads of `nix copy`: a NAR, later the narinfo that publishes its path, and small objects such as logs.
 
-use std::collections::BTreeSet;
 use std::io::Read;
 use std::sync::Arc;
 
@@ -12,6 +11,7 @@ use tokio::sync::SemaphorePermit;
 use crate::api::ErrorKind;
 use crate::api::failure::Failure;
 use crate::caches::blob::{BlobKey, BlobKind};
+use crate::caches::contents::closure;
 use crate::caches::nar_file::{NarFileName, NarSuffix};
 use crate::caches::publish::PathArrival;
 use crate::caches::publish_error::PublishError;
@@ -122,18 +122,15 @@ fn reannounce_references(
         return Ok(());
     }
     let recent = &services.recently_announced;
-    let mut seen = BTreeSet::from([path]);
-    let mut left = references;
     let mut due = Vec::new();
-    while let Some(hash) = left.pop() {
-        if !seen.insert(hash) || recent.contains(&(cache.serial, hash)) {
-            continue;
+    closure(references, |hash| {
+        if *hash == path || recent.contains(&(cache.serial, *hash)) {
+            return Ok(None);
         }
-        if let Some(row) = services.local.store.path(&cache.name, &hash)? {
-            left.extend(row.info.references.iter().map(|path| *path.hash()));
-            due.push(hash);
-        }
-    }
+        let row = services.local.store.path(&cache.name, hash)?;
+        due.extend(row.as_ref().map(|_| *hash));
+        Ok::<_, Failure>(row.map(|row| row.info))
+    })?;
     if !due.is_empty() {
         push.reannounce(&due, due.iter().copied().collect())?;
     }

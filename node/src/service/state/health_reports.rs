@@ -29,16 +29,11 @@ impl PeerHealthReports {
     /// Ends a request with the member's report, or with `None` if it failed. Also drops the reports that are too old.
     pub(crate) fn end_request(&self, node: NodeId, report: Option<HealthReport>) {
         let mut entries = self.0.lock();
-        match report {
-            Some(report) => {
-                let entry = PeerReportSlot {
-                    is_awaited: false,
-                    latest: Some((Instant::now(), report)),
-                };
-                entries.insert(node, entry);
-            }
-            None => drop(entries.remove(&node)),
-        }
+        let entry = PeerReportSlot {
+            is_awaited: false,
+            latest: report.map(|report| (Instant::now(), report)),
+        };
+        entries.insert(node, entry);
         entries.retain(|_, entry| entry.is_awaited || entry.recent(KEPT_FOR).is_some());
     }
 
