@@ -32,6 +32,8 @@
 //! members regardless of their clocks. This module is pure: the caller supplies time, randomness
 //! and files. Only [`gate::MemberGate`] awaits, and only on its caller.
 
+use std::fmt;
+
 use serde::{Deserialize, Serialize};
 
 pub mod address;
@@ -60,9 +62,19 @@ pub const VERSION: u8 = 1;
 
 /// A node's role in its cluster. Each role includes the rights of the roles before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum Role {
     /// Reads and writes within its scopes. Trusted only for the records of its own log.
     Member,
     /// Also writes the cluster's S3 bucket and collects its garbage. Trusted, but may crash or be partitioned.
     Keeper,
+}
+
+impl fmt::Display for Role {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Member => "member",
+            Self::Keeper => "keeper",
+        })
+    }
 }

@@ -29,9 +29,8 @@
 //!
 //! These routes never report which member stores a path; paths are listed per cache. Timestamps are Unix seconds.
 
-use std::fmt::{Debug, Display, Formatter, Result as FmtResult};
+use std::fmt::{Debug, Formatter, Result as FmtResult};
 
-use attic_p2p::membership::Role as MemberRole;
 use attic_p2p::membership::ticket::Ticket;
 use attic_p2p::network::is_public;
 use attic_store::{CacheName, StorePath};
@@ -43,7 +42,9 @@ use crate::api::text;
 
 /// Ids in this API are text: a node is its libp2p peer id, a cluster 32 hexadecimal digits.
 pub use attic_p2p::ids::{ClusterId, NodeId};
+pub use attic_p2p::membership::Role;
 pub use attic_p2p::membership::time::UnixTime;
+pub use attic_p2p::network::ConnectionDirection;
 pub use attic_p2p::record::CopyPolicy;
 
 /// An empty object, for when the request line and status carry all the information.
@@ -631,51 +632,6 @@ impl PeerState {
             Self::Left { .. } => "left",
             Self::Banned { .. } => "banned",
         }
-    }
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum ConnectionDirection {
-    /// The other node.
-    Inbound,
-    /// This node.
-    Outbound,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Role {
-    /// Reads and writes the caches in its scopes.
-    Member,
-    /// Also uploads the caches it may read to the shared bucket, and collects garbage there.
-    Keeper,
-}
-
-impl From<Role> for MemberRole {
-    fn from(role: Role) -> Self {
-        match role {
-            Role::Member => Self::Member,
-            Role::Keeper => Self::Keeper,
-        }
-    }
-}
-
-impl From<MemberRole> for Role {
-    fn from(role: MemberRole) -> Self {
-        match role {
-            MemberRole::Member => Self::Member,
-            MemberRole::Keeper => Self::Keeper,
-        }
-    }
-}
-
-impl Display for Role {
-    fn fmt(&self, f: &mut Formatter<'_>) -> FmtResult {
-        f.write_str(match self {
-            Self::Member => "member",
-            Self::Keeper => "keeper",
-        })
     }
 }
 

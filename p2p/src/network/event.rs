@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use libp2p::Multiaddr;
 use libp2p::gossipsub::MessageId;
+use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use tokio::sync::oneshot;
 
@@ -81,7 +82,8 @@ pub enum PeerMisbehaviour {
     ConnectionFlood,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum ConnectionDirection {
     /// The peer.
     Inbound,

@@ -44,7 +44,7 @@ pub(crate) async fn set_rights(
     }
     let old = &member.scopes;
     let write = change.write.unwrap_or_else(|| patterns(old.write()));
-    let role = change.role.map_or(member.role, Into::into);
+    let role = change.role.unwrap_or(member.role);
     let mut read = patterns(old.read());
     // A new keeper gets the default of its role, as from a ticket.
     if role == Role::Keeper
@@ -265,7 +265,7 @@ async fn rights_reply(
     pending: bool,
 ) -> MemberRightsReply {
     MemberRightsReply {
-        role: (*role).into(),
+        role: *role,
         read: patterns(scopes.read()),
         write: patterns(scopes.write()),
         no_key: scopes.is_keyless(),

@@ -34,7 +34,7 @@ pub(crate) fn list(cluster: &Cluster) -> Result<Vec<TicketView>, Failure> {
     let view = |id, terms: &InviteTerms, uses_left| TicketView {
         id,
         uses_left,
-        role: terms.role.into(),
+        role: terms.role,
         read: patterns(terms.scopes.read()),
         write: patterns(terms.scopes.write()),
         no_key: terms.scopes.is_keyless(),

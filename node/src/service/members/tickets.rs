@@ -9,7 +9,7 @@ use attic_p2p::membership::address::NodeAddress;
 use attic_p2p::membership::hello::AdmissionRefusal;
 use attic_p2p::membership::invite::InviteTerms;
 use attic_p2p::membership::ticket::Ticket;
-use attic_p2p::network::{ConnectionDirection as NetworkDirection, PeerInfo};
+use attic_p2p::network::{ConnectionDirection, PeerInfo};
 use tokio::time::sleep;
 use url::Host;
 
@@ -56,7 +56,7 @@ pub(crate) async fn invite(
     keyless::check_granters(&cluster, &scopes)?;
 
     let terms = InviteTerms {
-        role: request.role.into(),
+        role: request.role,
         scopes: scopes.with_public_names(public_names(&cluster.context)),
         not_after: now().plus(Duration::from_secs(request.expires_seconds).min(TICKET_AGE_MAX)),
     };
@@ -161,8 +161,9 @@ async fn wait_for_addresses(context: &ClusterContext, listen: Option<SocketAddr>
 
 /// Waits for peers that dialed in to report their listen addresses. Until then, only the connection's own is known.
 async fn wait_for_introductions(context: &ClusterContext) {
-    let is_introduced =
-        |peer: &PeerInfo| peer.direction == NetworkDirection::Outbound || peer.addresses.len() > 1;
+    let is_introduced = |peer: &PeerInfo| {
+        peer.direction == ConnectionDirection::Outbound || peer.addresses.len() > 1
+    };
     for _ in 0..ADDRESS_TRIES {
         if context.network.peers().iter().all(is_introduced) {
             return;

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use attic_p2p::ids::{CacheId, NodeId};
-use attic_p2p::membership::Role as MemberRole;
 use attic_p2p::membership::certificate::{CertIssuer, Certificate};
 
 use crate::api::bucket::{BucketRequestCounts, BucketView};
@@ -167,11 +166,8 @@ fn dropped_caches(services: &Services) -> Vec<Problem> {
 /// Describes the cluster as this node sees it. A member with `--no-key` (`no_key`) writes by having others sign.
 pub(crate) async fn cluster_view(services: &Arc<Services>) -> Result<ClusterView, Failure> {
     let cluster = services.require_cluster()?;
-    let certified = cluster
-        .context
-        .members
-        .effective_certificate()
-        .map(|own| own.role);
+    let certificate = cluster.context.members.effective_certificate();
+    let role = certificate.map_or(Role::Member, |own| own.role);
     let (_, segments, bytes) = cluster.context.view.sizes();
     let known = cluster.context.view.caches();
     let snapshot = services.local.caches.snapshot();
@@ -201,13 +197,13 @@ pub(crate) async fn cluster_view(services: &Arc<Services>) -> Result<ClusterView
         cluster: cluster.id,
         name: cluster.name.clone(),
         node: cluster.context.me,
-        role: certified.map_or(Role::Member, Into::into),
+        role,
         lasting: is_lasting(&cluster.context),
         certificate_expires: cluster.context.members.certificate_expires(),
         revoked: revocation_evidence(&cluster),
         forked: is_forked(&cluster.context),
         issuer: cluster.context.members.is_admin(),
-        keeper: certified == Some(MemberRole::Keeper),
+        keeper: role == Role::Keeper,
         members: count_members(&cluster),
         connected: cluster.connected_members().len() as u64,
         addresses: addresses.iter().map(ToString::to_string).collect(),

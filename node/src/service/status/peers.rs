@@ -9,10 +9,10 @@ use attic_p2p::membership::certificate::Certificate;
 use attic_p2p::membership::hello::AdmissionRefusal;
 use attic_p2p::membership::scopes::CachePattern;
 use attic_p2p::membership::time::UnixTime;
-use attic_p2p::network::{ConnectionDirection as NetworkDirection, PeerBan, PeerInfo};
+use attic_p2p::network::{PeerBan, PeerInfo};
 use attic_p2p::record::CopyPolicy;
 
-use crate::api::cluster::{ConnectionDirection, PeerRoute, PeerState, PeerView, Role};
+use crate::api::cluster::{PeerRoute, PeerState, PeerView, Role};
 use crate::cluster::context::ClusterContext;
 use crate::cluster::membership::members::now;
 use crate::cluster::network::addresses::own_addresses;
@@ -112,10 +112,7 @@ fn peer_view(cluster: &Cluster, node: NodeId, facts: &KnownPeerFacts, started_at
         name,
         version,
         address: address.or_else(|| Some(cluster.member.addresses.address_of(&node)?.to_string())),
-        direction: peer.map(|peer| match peer.direction {
-            NetworkDirection::Inbound => ConnectionDirection::Inbound,
-            NetworkDirection::Outbound => ConnectionDirection::Outbound,
-        }),
+        direction: peer.map(|peer| peer.direction),
         route,
         via: via.map(|via| via.to_string()),
         via_name: via.map(|via| cluster.member.name_of(via)),
@@ -125,7 +122,7 @@ fn peer_view(cluster: &Cluster, node: NodeId, facts: &KnownPeerFacts, started_at
         role: member
             .map(|certificate| certificate.role)
             .or(presented.map(|certificate| certificate.role))
-            .map_or(Role::Member, Into::into),
+            .unwrap_or(Role::Member),
         read: member
             .map(|certificate| patterns(certificate.scopes.read()))
             .unwrap_or_default(),
