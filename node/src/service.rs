@@ -17,9 +17,10 @@ use parking_lot::Mutex;
 use tokio::sync::OwnedMutexGuard;
 use tokio_util::sync::CancellationToken;
 
+use crate::api::ErrorKind;
 use crate::api::builds::BuildsStatus;
 use crate::api::failure::Failure;
-use crate::api::sharing::{KEYLESS_BUILDS, SharingStatus};
+use crate::api::sharing::{KEYLESS_BUILDS, ShareChange, SharingStatus};
 use crate::auth::Authenticator;
 use crate::auth::oidc::OidcProviders;
 use crate::auth::pushers::SubjectPushLog;
@@ -28,6 +29,7 @@ use crate::caches::announce::ClusterPublishing;
 use crate::caches::{Cache, CacheRegistry, SharedCache};
 use crate::cluster::slot::{ClusterSlot, no_cluster_failure};
 use crate::config::Config;
+use crate::directory::events::ClusterEvent;
 use crate::fetch::ahead::Prefetcher;
 use crate::fetch::download::Downloads;
 use crate::fetch::resolve::PathResolver;
@@ -227,6 +229,21 @@ impl Services {
             taken_bytes: traffic.sent.nix_stores,
             reused_bytes: traffic.reused,
         }
+    }
+
+    /// Applies a change, and tells the members. Local builds can be shared only if this node can sign them. Blocks.
+    pub(crate) fn change_sharing(&self, change: ShareChange) -> Result<SharingStatus, Failure> {
+        if change == ShareChange::Builds(true)
+            && let Some(reason) = self.sharing_status().offer.cannot_sign
+        {
+            return Err(Failure::new(ErrorKind::Conflict, reason));
+        }
+        self.local.nix_store.switch.change(change)?;
+        self.local.nix_store.refresh(&self.local.caches);
+        if let Some(cluster) = self.cluster.get() {
+            cluster.context.events.send(ClusterEvent::OfferChanged);
+        }
+        Ok(self.sharing_status())
     }
 
     /// Describes the builds that members are running, and the build time that fetching their outputs has saved.

@@ -14,11 +14,10 @@ use hyper::StatusCode;
 use crate::api::ErrorKind;
 use crate::api::failure::Failure;
 use crate::api::sharing::{
-    PRIVATE_KEYS_MAX, PrivateBuildReservation, ShareChange, SharingStatus, UnofferedReference,
+    PRIVATE_KEYS_MAX, PrivateBuildReservation, SharingStatus, UnofferedReference,
 };
 use crate::auth::Caller;
 use crate::auto_push::queue::reservations::ExecReservations;
-use crate::directory::events::ClusterEvent;
 use crate::http::request::{ApiResult, AppState};
 use crate::http::state::HttpServer;
 use crate::service::push::own_builds::find_kept_local;
@@ -103,23 +102,9 @@ async fn show(server: AppState, caller: Extension<Caller>) -> Json<SharingStatus
     })
 }
 
-/// Applies a change, and tells the members. Local builds can be shared only if this node can sign them.
 async fn change(server: AppState, request: Request) -> ApiResult<SharingStatus> {
     let change = server.read_json(request).await?;
-    blocking(move || {
-        if change == ShareChange::Builds(true)
-            && let Some(reason) = server.services.sharing_status().offer.cannot_sign
-        {
-            return Err(conflict(reason));
-        }
-        server.local.nix_store.switch.change(change)?;
-        server.local.nix_store.refresh(&server.local.caches);
-        if let Some(cluster) = server.services.cluster.get() {
-            cluster.context.events.send(ClusterEvent::OfferChanged);
-        }
-        Ok(Json(server.services.sharing_status()))
-    })
-    .await
+    blocking(move || server.services.change_sharing(change).map(Json)).await
 }
 
 async fn offered_paths(
