@@ -99,38 +99,29 @@ struct DerivationClaim {
     caches: CacheRights,
 }
 
-/// Claims of a derived token. None is random, so deriving twice gives the same token.
+#[derive(Serialize, Deserialize)]
+struct AtticClaim<Caches = CacheRights> {
+    caches: Caches,
+}
+
+/// Claims of a token that this node issues or derives. Not a JSON map, which would reorder the caches.
 #[derive(Serialize)]
-struct DerivedTokenClaims<'a> {
+struct IssuedClaims<'a> {
     iss: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     sub: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     iat: Option<u64>,
     exp: u64,
-    /// Distinguishes the token from earlier derived ones, which were revoked.
+    /// Keeps a token apart from a revoked one whose other claims are the same.
     #[serde(skip_serializing_if = "Option::is_none")]
     jti: Option<String>,
-    #[serde(rename = "attic-node/derived")]
-    derived: DerivationClaim,
-}
-
-#[derive(Serialize, Deserialize)]
-struct AtticClaim<Caches = CacheRights> {
-    caches: Caches,
-}
-
-/// Claims of a token this node issues. Not a JSON map, which would reorder the caches.
-#[derive(Serialize)]
-struct IssuedClaims<'a> {
-    iss: String,
-    sub: &'a str,
-    iat: u64,
-    exp: u64,
-    /// Keeps a token apart from a revoked one that was issued in the same second.
-    jti: String,
     #[serde(rename = "https://jwt.attic.rs/v1")]
-    attic: AtticClaim<&'a CacheRights>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    attic: Option<AtticClaim<&'a CacheRights>>,
+    #[serde(rename = "attic-node/derived")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    derived: Option<DerivationClaim>,
 }
 
 /// The configured keys and their validation rules.
@@ -243,11 +234,12 @@ pub(crate) fn issue(
 ) -> Result<String, TokenSigningError> {
     let claims = IssuedClaims {
         iss: identity.node_id().to_string(),
-        sub: subject,
-        iat: issued_at,
+        sub: Some(subject),
+        iat: Some(issued_at),
         exp: expires_at,
-        jti: BASE64URL_NOPAD.encode(&random::<9>()),
-        attic: AtticClaim { caches },
+        jti: Some(BASE64URL_NOPAD.encode(&random::<9>())),
+        attic: Some(AtticClaim { caches }),
+        derived: None,
     };
     sign(identity, &claims)
 }
@@ -262,19 +254,21 @@ pub(crate) fn derive_pull_only(
     if token.parent.is_some() {
         return Ok(token.text.0.clone());
     }
-    let claims = DerivedTokenClaims {
+    // No claim is random, so deriving twice gives the same token.
+    let claims = IssuedClaims {
         iss: identity.node_id().to_string(),
         sub: token.subject.as_deref(),
         iat: token.issued_at,
         exp: token.expires_at.unwrap_or(NEVER),
         jti: (serial > 0).then(|| serial.to_string()),
-        derived: DerivationClaim {
+        attic: None,
+        derived: Some(DerivationClaim {
             parent: ParentToken {
                 id: token.id,
                 issuer: token.issuer,
             },
             caches: token.caches.only_pull(),
-        },
+        }),
     };
     sign(identity, &claims)
 }
