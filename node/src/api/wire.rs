@@ -55,15 +55,6 @@ impl ChunkHeader {
             frame_len: u32::from_le_bytes([bytes[36], bytes[37], bytes[38], bytes[39]]),
         }
     }
-
-    /// Splits the next record off a `chunks` body in memory. Returns its header, its frame, and the rest of the body.
-    pub fn split(body: &[u8]) -> Result<(Self, &[u8], &[u8]), WireError> {
-        let (head, rest) = body.split_first_chunk().ok_or(WireError::Truncated)?;
-        let header = Self::from_bytes(head);
-        let split = rest.split_at_checked(header.frame_len as usize);
-        let (frame, rest) = split.ok_or(WireError::Truncated)?;
-        Ok((header, frame, rest))
-    }
 }
 
 /// The body of a `missing` request.
@@ -230,23 +221,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn chunk_records_round_trip_and_truncation_is_seen() {
+    fn a_chunk_header_survives_a_round_trip() {
         let header = ChunkHeader {
             id: ChunkId::of(b"x"),
             raw_len: 1,
             frame_len: 3,
         };
-        let mut body = header.to_bytes().to_vec();
-        body.extend_from_slice(b"abc");
-        body.push(9);
-        let (read, frame, rest) = ChunkHeader::split(&body).unwrap();
-        assert_eq!((read, frame, rest), (header, &b"abc"[..], &[9][..]));
-        for len in 0..CHUNK_HEADER_LEN + 3 {
-            assert!(matches!(
-                ChunkHeader::split(&body[..len]),
-                Err(WireError::Truncated)
-            ));
-        }
+        assert_eq!(ChunkHeader::from_bytes(&header.to_bytes()), header);
     }
 
     #[test]
