@@ -132,8 +132,10 @@ impl UpstreamConfig {
     pub(crate) fn root_and_login(&self) -> (Url, Option<ServerLogin>) {
         let (root, source) = if self.url.scheme() == "s3" {
             let (root, region) = bucket_location(&self.url).expect("the configuration was checked");
-            let id = self.access_key_id_file.clone();
-            let key_files = id.zip(self.secret_access_key_file.clone());
+            let key_files = match (&self.access_key_id_file, &self.secret_access_key_file) {
+                (Some(id), Some(secret)) => Some((id.clone(), secret.clone())),
+                _ => None,
+            };
             (root, Some(LoginSource::S3 { region, key_files }))
         } else {
             let netrc = self.netrc_file.clone().map(LoginSource::Netrc);
@@ -485,8 +487,11 @@ fn parse_bucket(table: &SettingsTable) -> Result<Option<S3Config>, ConfigError> 
         return S3Config::read(&rest).map(|_| None);
     }
     let mut config = S3Config::read(table)?;
-    let id = config.access_key_id_file.clone();
-    config.key_files = id.zip(config.secret_access_key_file.clone());
+    if let Some(id) = &config.access_key_id_file
+        && let Some(secret) = &config.secret_access_key_file
+    {
+        config.key_files = Some((id.clone(), secret.clone()));
+    }
     // Only the form of the options is checked, so empty credentials suffice.
     let Err(error) = s3::options(&config, S3Credentials::new("", "")).check() else {
         return Ok(Some(config));
