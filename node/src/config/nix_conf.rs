@@ -139,10 +139,13 @@ pub(crate) fn known_substituters() -> Vec<String> {
 /// Whether this user's Nix takes paths without a signature from some substituter.
 pub(crate) fn takes_unsigned_paths() -> bool {
     let lines = all_assignments();
-    let requires_signatures = words(&lines, &["require-sigs"], "true");
     let urls = words(&lines, &URL_SETTINGS, NIXOS_URL);
-    matches!(requires_signatures[..], ["false" | "no" | "0"])
-        || urls.into_iter().any(is_trusted_substituter)
+    !requires_signatures(&lines) || urls.into_iter().any(is_trusted_substituter)
+}
+
+pub(crate) fn requires_signatures(lines: &[SettingAssignment]) -> bool {
+    let value = words(lines, &["require-sigs"], "true");
+    !matches!(value[..], ["false" | "no" | "0"])
 }
 
 /// Whether a substituter's URL makes Nix skip the check of signatures.

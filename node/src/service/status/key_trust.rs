@@ -2,14 +2,16 @@
 //! in the user's process instead, where it also sees that user's own settings.
 
 use crate::api::inspect::Severity;
-use crate::config::nix_conf::{KEY_SETTINGS, parse_key, system_assignments, words};
+use crate::config::nix_conf::{
+    KEY_SETTINGS, is_trusted_substituter, parse_key, requires_signatures, system_assignments, words,
+};
 use crate::service::Services;
 
 /// Returns an error for each cache whose paths Nix refuses, and a warning for each of which it trusts only an old key.
 /// Blocks on the disk.
 pub(crate) fn untrusted_keys(services: &Services) -> Vec<Severity> {
     let lines = system_assignments().unwrap_or_default();
-    if words(&lines, &["require-sigs"], "true") == ["false"] {
+    if !requires_signatures(&lines) {
         return Vec::new();
     }
     let substituters = words(&lines, &["substituters", "binary-caches"], "");
@@ -39,9 +41,21 @@ pub(crate) fn untrusted_keys(services: &Services) -> Vec<Severity> {
 
 /// Returns whether `substituter` is the cache at `url`, and Nix checks its signatures.
 fn needs_key_of(substituter: &str, url: &str) -> bool {
-    let (address, parameters) = substituter.split_once('?').unwrap_or((substituter, ""));
+    let (address, _) = substituter.split_once('?').unwrap_or((substituter, ""));
     let address = address.replace("//localhost:", "//127.0.0.1:");
-    let mut parameters = parameters.split('&');
-    address.trim_end_matches('/') == url
-        && !parameters.any(|parameter| matches!(parameter, "trusted=1" | "trusted=true"))
+    address.trim_end_matches('/') == url && !is_trusted_substituter(substituter)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_trusted_substituter_needs_no_key_in_any_spelling() {
+        let url = "http://127.0.0.1:7745/main";
+        assert!(needs_key_of(&format!("{url}?trusted=false"), url));
+        for value in ["1", "true", "yes"] {
+            assert!(!needs_key_of(&format!("{url}?trusted={value}"), url));
+        }
+    }
 }
