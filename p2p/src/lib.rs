@@ -79,6 +79,7 @@ pub mod member_list;
 pub mod membership;
 mod multiaddr;
 pub mod network;
+mod network_arrival; // Notices a start, a wake or a move to another network.
 mod peer_state; // Counts a peer's open and late requests.
 pub mod peer_stats; // Rates and bans the sources of downloads.
 pub mod placement; // Selects nodes by rendezvous hashing.
@@ -92,7 +93,6 @@ pub mod record;
 mod relay_search;
 pub mod replica;
 pub mod request_queue;
-mod resumption; // Notices a start, a wake or a move to another network.
 pub mod segment;
 pub mod signed;
 pub mod time;

@@ -20,10 +20,10 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::ids::NodeId;
 use crate::link_speed::{LinkSpeed, TransferSample};
+use crate::network_arrival::NetworkArrival;
 use crate::peer_state::PeerHealth;
 use crate::progress::{LinkProgress, REQUEST_DEADLINE};
 use crate::request_queue::RequestLimiter;
-use crate::resumption::Resumption;
 
 pub use crate::peer_state::PROBE_INTERVAL;
 
@@ -60,7 +60,7 @@ pub struct LinkTable {
     by_node: Arc<Mutex<BTreeMap<NodeId, Arc<LinkState>>>>,
     /// When this process was last seen to run. It is `None` until the first [`LinkTable::tick`].
     running_at: Arc<Mutex<Option<Duration>>>,
-    resumption: Arc<Mutex<Resumption>>,
+    arrival: Arc<Mutex<NetworkArrival>>,
 }
 
 /// The link to one peer. Cheap to clone.
@@ -94,7 +94,7 @@ impl Default for LinkTable {
             epoch: Instant::now(),
             by_node: Arc::default(),
             running_at: Arc::default(),
-            resumption: Arc::default(),
+            arrival: Arc::default(),
         }
     }
 }
@@ -165,12 +165,12 @@ impl LinkTable {
     }
 
     pub(crate) fn record_wake(&self) {
-        self.resumption.lock().record_wake(self.now());
+        self.arrival.lock().record_wake(self.now());
     }
 
     /// Takes the addresses that this machine has on networks now.
     pub(crate) fn set_own_addresses(&self, addresses: impl Iterator<Item = IpAddr>) {
-        self.resumption.lock().set_addresses(self.now(), addresses);
+        self.arrival.lock().set_addresses(self.now(), addresses);
     }
 
     /// The current time, on the clock that each [`LinkProgress`] uses.
@@ -242,14 +242,14 @@ impl PeerLink {
     /// Whether the peer has not been heard since this machine's start, wake or move, although there was time for that.
     fn is_left_behind(&self, unanswered_since: Duration) -> bool {
         let contact_at = self.peer().last_contact_at();
-        let resumption = self.links.resumption.lock();
+        let arrival = self.links.arrival.lock();
         let is_unheard = match contact_at {
-            Some(at) => at < resumption.at,
+            Some(at) => at < arrival.at,
             // The link to a member that is dialed on demand is forgotten between uses, so a late one proves nothing.
-            None => unanswered_since < resumption.at + OUTAGE_MAX,
+            None => unanswered_since < arrival.at + OUTAGE_MAX,
         };
         is_unheard
-            && resumption.online_at.is_some_and(|online_at| {
+            && arrival.online_at.is_some_and(|online_at| {
                 self.links.now() >= online_at.max(unanswered_since) + FIRST_CONTACT_MAX
             })
     }

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 #[derive(Debug, Default)]
-pub(crate) struct Resumption {
+pub(crate) struct NetworkArrival {
     /// The time of the last start, wake or move.
     pub(crate) at: Duration,
     /// When the machine last gained a network, or woke with one. It is `None` while it has none.
@@ -16,7 +16,7 @@ pub(crate) struct Resumption {
     left: BTreeSet<IpAddr>,
 }
 
-impl Resumption {
+impl NetworkArrival {
     pub(crate) fn record_wake(&mut self, now: Duration) {
         self.at = now;
         self.online_at = self.online_at.and(Some(now));
@@ -63,12 +63,12 @@ mod tests {
             ("10.0.1.2,10.0.1.2 172.17.0.1,10.0.1.2", 0),
             ("10.0.1.2 fd00::2,,fd00::3,10.0.1.2 fd00::3", 0),
         ] {
-            let mut resumption = Resumption::default();
+            let mut arrival = NetworkArrival::default();
             for (second, addresses) in (0..).zip(history.split(',')) {
                 let addresses = addresses.split_whitespace().map(|ip| ip.parse().unwrap());
-                resumption.set_addresses(Duration::from_secs(second), addresses);
+                arrival.set_addresses(Duration::from_secs(second), addresses);
             }
-            assert_eq!(resumption.at.as_secs(), moved_at, "{history}");
+            assert_eq!(arrival.at.as_secs(), moved_at, "{history}");
         }
     }
 }
