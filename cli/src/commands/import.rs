@@ -12,14 +12,15 @@ use tokio::task::spawn_blocking;
 
 use crate::args::import::{ImportCommand, ImportNixCacheArgs, ImportOptions};
 use crate::client::Client;
-use crate::commands::import::report::ImportCounts;
+use crate::commands::import::report::ImportReport;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
+use crate::format::chain;
 use crate::import::static_cache::{ImportTrust, StaticCache};
 use crate::import::{NarSource, SourcePaths};
-use crate::nix::Closure;
 use crate::nix::program::NixRunError;
 use crate::nix::settings::NixSettings;
+use crate::nix::{Closure, LocalPath};
 use crate::push::plan::DecisionTally;
 use crate::push::{PlanOptions, PlannedPush, PushEvent, PushObserver, UploadOptions};
 use crate::sending::{new_observer, report_skipped, report_too_large, warn_of_disclosed};
@@ -103,7 +104,7 @@ async fn import_nix_cache(context: &Context, args: ImportNixCacheArgs) -> Result
             break;
         }
     }
-    import.finish()
+    import.report.finish()
 }
 
 /// The trust that this user's Nix has in the server at `url`. A machine without Nix trusts no key.
@@ -124,7 +125,7 @@ struct ImportRun<'a> {
     client: Client,
     options: ImportOptions,
     observer: Arc<dyn PushObserver>,
-    counts: ImportCounts,
+    report: ImportReport<'a>,
     /// The paths of the current cache whose upload failed. Their referrers fail too.
     failed_paths: BTreeSet<StorePath>,
 }
@@ -147,15 +148,21 @@ impl<'a> ImportRun<'a> {
             client: context.client()?,
             options,
             observer: new_observer(ui, options.json, true),
-            counts: ImportCounts::default(),
+            report: ImportReport::new(ui, options),
             failed_paths: BTreeSet::new(),
         })
+    }
+
+    /// Starts on the next cache. `status` tells the user whether it is new, or "there" if it existed before.
+    fn begin_cache(&mut self, cache: &CacheName, status: &str, paths: u64) -> Result<()> {
+        self.failed_paths.clear();
+        self.report.begin_cache(cache, status, paths)
     }
 
     fn record_unusable(&mut self, argument: &str, reason: &str) {
         self.observer.event(&PushEvent::Failed(argument, reason));
         let failure = (argument.to_owned(), reason.to_owned());
-        self.counts.failed.push(failure);
+        self.report.failed.push(failure);
     }
 
     /// Has the node plan which of the found paths it is missing, and uploads those, or lists them in a dry run.
@@ -183,11 +190,11 @@ impl<'a> ImportRun<'a> {
         if to.may_disclose {
             warn_of_disclosed(self.ui, &plan).await?;
         }
-        self.count_removed(&plan.removed)?;
+        self.report.count_removed(&plan.removed)?;
         let tally = DecisionTally::from_plan(&plan.paths);
         report_skipped(&*self.observer, &plan.paths);
         let refused = report_too_large(&*self.observer, &plan.paths);
-        self.counts.cached += tally.cached;
+        self.report.cached += tally.cached;
         self.record_failed(refused);
         if self.options.dry_run {
             let missing = plan.to_send().cloned().collect();
@@ -197,22 +204,36 @@ impl<'a> ImportRun<'a> {
         plan.nars = Some(Arc::clone(&to.nars));
         plan.failed_earlier = self.failed_paths.clone();
         let bar = self.ui.wait("Importing");
-        let done = self.counts.imported;
-        let total = self.expected().max(done + tally.send);
+        let done = self.report.imported;
+        let total = self.report.expected().max(done + tally.send);
         bar.show("Importing", done, total);
         let observer = Arc::new(PathCountBarObserver(Arc::clone(&self.observer), bar));
         let options = UploadOptions::new(self.options.jobs);
         let failed = plan.push(&options, observer).await?;
-        self.counts.imported += tally.send - failed.len() as u64;
+        self.report.imported += tally.send - failed.len() as u64;
         self.record_failed(failed);
         Ok(())
     }
 
     fn record_failed(&mut self, paths: Vec<(StorePath, String)>) {
         for (path, reason) in paths {
-            self.counts.failed.push((path.to_string(), reason));
+            self.report.failed.push((path.to_string(), reason));
             self.failed_paths.insert(path);
         }
+    }
+
+    /// Prints the `--dry-run` report for paths missing from the cache.
+    async fn explain(&mut self, to: &CacheImportJob, paths: Vec<LocalPath>) -> Result<()> {
+        let nars = Arc::clone(&to.nars);
+        let check = move |path: LocalPath| {
+            let checked = nars.check_exists(&path).map_err(|error| chain(&error));
+            (path.info, checked.err())
+        };
+        let checked = spawn_blocking(|| paths.into_iter().map(check).collect::<Vec<_>>());
+        for (info, failure) in checked.await? {
+            self.report.explain(&info, failure)?;
+        }
+        Ok(())
     }
 }
 

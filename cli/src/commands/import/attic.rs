@@ -49,7 +49,7 @@ pub(super) async fn run(context: &Context, args: ImportAtticArgs) -> Result<()> 
             import.import_attic_cache(&attic, cache, &known).await?;
         }
     }
-    import.finish()
+    import.report.finish()
 }
 
 /// attic knows upstream keys only by name. Returns the keys that these may be: cache.nixos.org's and attic's own.

@@ -1,20 +1,18 @@
 //! Counts and prints what `import` has done.
 
-use std::sync::Arc;
-
-use attic_store::CacheName;
+use attic_store::{CacheName, PathInfo};
 use serde_json::json;
-use tokio::task::spawn_blocking;
 
-use super::{CacheImportJob, ImportRun};
 use crate::args::import::ImportOptions;
 use crate::exit::{CliError, Result};
-use crate::format::{chain, count};
+use crate::format::count;
 use crate::nix::LocalPath;
 use crate::sending::print_dry_run_line;
+use crate::ui::Ui;
 
-#[derive(Default)]
-pub(super) struct ImportCounts {
+pub(super) struct ImportReport<'a> {
+    ui: &'a Ui,
+    options: ImportOptions,
     /// Paths imported, or that would be in a dry run.
     pub(super) imported: u64,
     /// Paths that the source has, in the caches that were begun so far.
@@ -27,16 +25,27 @@ pub(super) struct ImportCounts {
     pub(super) failed: Vec<(String, String)>,
 }
 
-impl ImportRun<'_> {
-    /// Starts on the next cache. `status` is a word for the user that says whether the node had that cache before.
+impl<'a> ImportReport<'a> {
+    pub(super) fn new(ui: &'a Ui, options: ImportOptions) -> ImportReport<'a> {
+        ImportReport {
+            ui,
+            options,
+            imported: 0,
+            source_paths: 0,
+            cached: 0,
+            removed: 0,
+            failed: Vec::new(),
+        }
+    }
+
+    /// Announces the next cache. `status` is a word for the user that says whether the node had that cache before.
     pub(super) fn begin_cache(
         &mut self,
         cache: &CacheName,
         status: &str,
         paths: u64,
     ) -> Result<()> {
-        self.failed_paths.clear();
-        self.counts.source_paths += paths;
+        self.source_paths += paths;
         if self.options.json {
             return self.ui.json(&json!({
                 "event": "cache", "cache": cache, "status": status, "paths": paths,
@@ -56,36 +65,22 @@ impl ImportRun<'_> {
 
     /// The total for the progress bar: the source paths that are not known to be cached or removed.
     pub(super) fn expected(&self) -> u64 {
-        let skipped = self.counts.cached + self.counts.removed;
-        self.counts.source_paths.saturating_sub(skipped)
+        self.source_paths.saturating_sub(self.cached + self.removed)
     }
 
-    /// Reports, in a dry run, the paths that the cache is missing, and whether they could be imported.
-    pub(super) async fn explain(
-        &mut self,
-        to: &CacheImportJob,
-        paths: Vec<LocalPath>,
-    ) -> Result<()> {
-        let nars = Arc::clone(&to.nars);
-        let check = move |path: LocalPath| {
-            let checked = nars.check_exists(&path).map_err(|error| chain(&error));
-            (path.info, checked.err())
-        };
-        let checked = spawn_blocking(|| paths.into_iter().map(check).collect::<Vec<_>>());
-        for (info, failure) in checked.await? {
-            let status = if failure.is_some() { "fail" } else { "import" };
-            let reason = failure.as_deref();
-            print_dry_run_line(self.ui, self.options.json, &info, status, reason)?;
-            match failure {
-                Some(reason) => self.counts.failed.push((info.path.to_string(), reason)),
-                None => self.counts.imported += 1,
-            }
+    /// Reports, in a dry run, a path that the cache is missing. `failure` says why it could not be imported.
+    pub(super) fn explain(&mut self, info: &PathInfo, failure: Option<String>) -> Result<()> {
+        let status = if failure.is_some() { "fail" } else { "import" };
+        print_dry_run_line(self.ui, self.options.json, info, status, failure.as_deref())?;
+        match failure {
+            Some(reason) => self.failed.push((info.path.to_string(), reason)),
+            None => self.imported += 1,
         }
         Ok(())
     }
 
     pub(super) fn count_removed(&mut self, paths: &[LocalPath]) -> Result<()> {
-        self.counts.removed += paths.len() as u64;
+        self.removed += paths.len() as u64;
         if self.options.dry_run || self.options.json {
             for path in paths {
                 let reason = Some("removed or quarantined");
@@ -97,19 +92,19 @@ impl ImportRun<'_> {
 
     pub(super) fn finish(self) -> Result<()> {
         let ui = self.ui;
-        let imported = self.counts.imported;
-        let cached = self.counts.cached;
-        let failed = self.counts.failed;
+        let imported = self.imported;
+        let cached = self.cached;
+        let failed = self.failed;
         if self.options.json {
             ui.json(&json!({
                 "event": "done", "imported": imported, "cached": cached, "failed": failed.len(),
-                "removed": self.counts.removed,
+                "removed": self.removed,
             }))?;
         }
-        if self.counts.removed > 0 {
+        if self.removed > 0 {
             ui.note(format_args!(
                 "left out, since removed or quarantined here: {}; `attic-node push` brings a path back",
-                count(self.counts.removed, "path")
+                count(self.removed, "path")
             ));
         }
         for (name, reason) in &failed {
