@@ -13,7 +13,8 @@ use crate::api::cluster::RestoreFromBucketReply;
 use crate::http::request::{ApiResult, AppState};
 use crate::http::state::HttpServer;
 use crate::jobs::bucket::check::no_bucket;
-use crate::service::caches::maintenance::{adopt_bucket, collect_bucket, wait_for_bucket};
+use crate::service::caches::maintenance::{collect_bucket, wait_for_bucket};
+use crate::service::members::adopt_bucket::adopt_bucket;
 use crate::service::members::recovery;
 use crate::service::status::overview::bucket_view;
 

@@ -3,6 +3,7 @@
 //! A join passes through `joining` (admission), `first_sync` (fetching the logs) and `cache_names` (name conflicts).
 
 pub(crate) mod admins;
+pub(crate) mod adopt_bucket;
 pub(crate) mod backup;
 pub(crate) mod cache_names;
 pub(crate) mod declared_config;

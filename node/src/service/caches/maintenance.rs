@@ -1,4 +1,4 @@
-//! The maintenance operations of the admin API: garbage collection, verification, and those of the bucket.
+//! The maintenance operations of the admin API: garbage collection, verification, and waiting for the bucket.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -16,13 +16,10 @@ use crate::api::{GcReply, GcRequest, VerifyReply};
 use crate::fetch::download::spec::DownloadPurpose;
 use crate::fetch::resolve::NarQuery;
 use crate::jobs::bucket::check::no_bucket;
-use crate::jobs::bucket::journal::put_genesis;
 use crate::jobs::bucket::wait::wait_until_durable;
 use crate::jobs::gc::collect;
 use crate::service::Services;
 use crate::service::errors::no_such_cache;
-use crate::service::members::admins::require_admin;
-use crate::sys::log::chain;
 
 /// Collects garbage in the store, and also in the bucket if this node is a keeper.
 pub(crate) async fn gc(services: &Arc<Services>, request: GcRequest) -> Result<GcReply, Failure> {
@@ -120,19 +117,6 @@ pub(crate) async fn collect_bucket(
         cluster.names_of(keepers).join(" or ")
     );
     Err(Failure::new(ErrorKind::BucketElsewhere, message))
-}
-
-/// Marks the bucket as the cluster's by writing its genesis there. The members do not fill a bucket without that mark,
-/// so this also wakes the task that waits to upload the `backlog` of paths.
-pub(crate) async fn adopt_bucket(services: &Services) -> Result<(), Failure> {
-    let cluster = services.require_cluster()?;
-    require_admin(&cluster)?;
-    let backlog = cluster.backlog().ok_or_else(no_bucket)?;
-    put_genesis(&cluster.context)
-        .await
-        .map_err(|error| Failure::new(ErrorKind::Conflict, chain(&error)))?;
-    backlog.adopted.notify_one();
-    Ok(())
 }
 
 /// Waits until paths are durable or the time is up, and returns those that are not.
