@@ -345,10 +345,10 @@ impl TestNode {
         soon("the node to be in a cluster", view)
     }
 
-    /// Its peer id.
+    /// Its peer id. A current status would make the node query its peers, which keeps unneeded connections open.
     #[track_caller]
     pub fn id(&self) -> String {
-        self.status().peer_id
+        self.api_get::<NodeStatus>("status?recent=true").peer_id
     }
 
     /// The node's status.
