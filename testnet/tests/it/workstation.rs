@@ -85,10 +85,12 @@ impl Workstation {
     }
 }
 
+/// Its paths differ between tests, since Nix deletes no path that any process on the host has in its environment.
 pub(crate) fn derivation(name: &str, script: &str) -> String {
     format!(
-        r#"derivation {{ name = "{name}"; system = "{}-linux"; builder = "/bin/sh"; args = [ "-c" "{script}" ]; }}"#,
-        std::env::consts::ARCH
+        r#"derivation {{ name = "{name}"; system = "{}-linux"; builder = "/bin/sh"; args = [ "-c" "{script}" ]; testProcess = {}; }}"#,
+        std::env::consts::ARCH,
+        std::process::id()
     )
 }
 
