@@ -10,12 +10,10 @@ use testnet::node::TestNode;
 use testnet::program::{soon, until};
 use testnet::sys::hash_part;
 
-use super::push_and_spread;
-
 #[test]
 fn nix_is_held_until_the_holder_has_restarted_but_doctor_is_not() {
     let mut cluster = ProcessCluster::joined_with_config(2, ONE_COPY);
-    let path = push_and_spread(&cluster, 0, &[1], "outage-restart", 100_000);
+    let path = push_to_the_holder(&cluster, "outage-restart", 100_000);
     let nar = cluster[1].nar_target(&path);
     cluster[0].stop();
     until("the holder to be gone", || cluster[1].view().connected == 0);
@@ -48,7 +46,7 @@ fn nix_is_held_until_the_holder_has_restarted_but_doctor_is_not() {
 #[test]
 fn a_node_that_stops_has_nix_repeat_the_requests_that_it_holds() {
     let mut cluster = ProcessCluster::joined_with_config(2, ONE_COPY);
-    let path = push_and_spread(&cluster, 0, &[1], "outage-stop", 100_000);
+    let path = push_to_the_holder(&cluster, "outage-stop", 100_000);
     let nar = cluster[1].nar_target(&path);
     cluster[0].stop();
     until("the holder to be gone", || cluster[1].view().connected == 0);
@@ -61,7 +59,7 @@ fn a_node_that_stops_has_nix_repeat_the_requests_that_it_holds() {
 #[test]
 fn held_requests_are_explained_once_and_end_with_their_clients() {
     let mut cluster = ProcessCluster::joined_with_config(2, ONE_COPY);
-    let path = push_and_spread(&cluster, 0, &[1], "outage-explained", 100_000);
+    let path = push_to_the_holder(&cluster, "outage-explained", 100_000);
     let nar = cluster[1].nar_target(&path);
     cluster[0].stop();
     until("the holder to be gone", || cluster[1].view().connected == 0);
@@ -91,7 +89,7 @@ fn held_requests_are_explained_once_and_end_with_their_clients() {
 #[test]
 fn a_download_that_stalls_midway_is_explained() {
     let mut cluster = ProcessCluster::joined_with_config(2, ONE_COPY);
-    let path = push_and_spread(&cluster, 0, &[1], "outage-midway", 20 << 20);
+    let path = push_to_the_holder(&cluster, "outage-midway", 20 << 20);
     cluster.network().limit(1, Some(500_000));
     let mut client = cluster[1].connect();
     let len = client.begin_download(&cluster[1].nar_target(&path));
@@ -110,11 +108,19 @@ fn a_download_that_stalls_midway_is_explained() {
 #[test]
 fn doctor_says_that_a_holder_which_has_just_fallen_asleep_does_not_answer() {
     let cluster = ProcessCluster::joined_with_config(2, ONE_COPY);
-    let path = push_and_spread(&cluster, 0, &[1], "outage-doctor", 100_000);
+    let path = push_to_the_holder(&cluster, "outage-doctor", 100_000);
     cluster[0].freeze();
     let outcome = cluster[1].run(&["doctor", &path]);
     cluster[0].thaw();
     outcome.fails().prints("do not answer, and may be away");
+}
+
+/// Pushes the cluster's only path to node 0. A node that knows it only from a query would not wait for its holder.
+fn push_to_the_holder(cluster: &ProcessCluster, name: &str, len: usize) -> String {
+    let path = random_path(name, len);
+    cluster[0].push(&[&path]).succeeds();
+    cluster.wait_listed(1);
+    path
 }
 
 /// Requests a path's narinfo and NAR, each on a connection that the node has accepted.
