@@ -58,6 +58,7 @@ mod ingest;
 mod insight;
 mod linger;
 mod members;
+mod mesh;
 pub(crate) mod nar;
 pub(crate) mod narinfo;
 mod object;

@@ -21,5 +21,6 @@ pub(crate) mod task;
 pub mod text;
 pub mod tls;
 pub mod web;
+pub(crate) mod websocket;
 pub(crate) mod work_queue;
 pub(crate) mod worker;

@@ -20,7 +20,7 @@ use libp2p::Multiaddr;
 use crate::dialer::selection::PeerSelection;
 use crate::ids::NodeId;
 use crate::member_list::MemberList;
-use crate::multiaddr::{first_hop, is_dialable, is_named, is_public, join, split};
+use crate::multiaddr::{first_hop, is_dialable, is_named, is_public, is_web, join, split};
 
 pub use crate::dialer::selection::{ON_DEMAND_INTERVAL, ON_DEMAND_TIMEOUT};
 
@@ -34,7 +34,7 @@ pub(crate) const OUTBOUND_MAX: usize = 256;
 /// Maximum known targets. When full, the least reachable target that is not configured is evicted.
 pub(crate) const TARGETS_MAX: usize = 512;
 
-/// Maximum addresses per node. When full, the oldest is evicted: a private IP address first, a host name last.
+/// Maximum addresses per node. When full, the oldest is evicted: a private IP address first, a web address last.
 pub(crate) const ADDRESSES_MAX: usize = 8;
 
 /// The most concurrent attempts, counted separately for public and private addresses. Away from the office, its private
@@ -253,7 +253,7 @@ impl Dialer {
         });
         entry.origin = entry.origin.min(origin);
         if entry.addresses.len() == ADDRESSES_MAX {
-            let worth = |known: &Multiaddr| (is_named(known), is_public(known));
+            let worth = |known: &Multiaddr| (is_web(known), is_named(known), is_public(known));
             let least = (0..ADDRESSES_MAX).min_by_key(|index| worth(&entry.addresses[*index]));
             entry.addresses.remove(least.unwrap_or(0));
         }

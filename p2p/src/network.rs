@@ -28,6 +28,7 @@ use crate::network::supervisor::SwarmSupervisor;
 use crate::network::swarm::state::PersistentNetworkState;
 use crate::request_queue::SlotWaitPolicy;
 use crate::transport::gate::AdmissionGate;
+use crate::transport::web::WebStream;
 
 pub use crate::network::error::{DialError, GossipPublishError, NetworkStartError, RequestError};
 pub use crate::network::event::{ConnectionDirection, GossipToken, NetworkEvent, PeerMisbehaviour};
@@ -44,7 +45,9 @@ pub(crate) mod status;
 mod supervisor; // Builds the task, and restarts it after a panic.
 mod swarm;
 
-pub use crate::multiaddr::{ADDRESS_LEN_MAX, is_circuit, is_named, is_node_address, is_public};
+pub use crate::multiaddr::{
+    ADDRESS_LEN_MAX, is_circuit, is_named, is_node_address, is_public, is_web, web_address, web_url,
+};
 
 /// Capacity of the event queue.
 pub const EVENTS_MAX: usize = 1024;
@@ -193,6 +196,11 @@ impl NetworkHandle {
     pub async fn dial(&self, address: Multiaddr) -> Result<NodeId, DialError> {
         let dialed = self.call(|reply| NetworkCommand::Dial(address, reply));
         dialed.await.unwrap_or(Err(DialError::Unavailable))
+    }
+
+    /// Takes a connection that has come through this node's public URL. It is closed if too many handshakes run.
+    pub async fn accept_web(&self, stream: Box<dyn WebStream>) {
+        let _ = self.commands.send(NetworkCommand::AcceptWeb(stream)).await;
     }
 
     /// Dials addresses that a peer has reported, ignoring any without `/p2p/…`. When the table of addresses is full,

@@ -10,6 +10,7 @@ mod send_queue;
 mod tap;
 pub(crate) mod tcp;
 pub mod upgrade;
+pub mod web;
 
 /// The default for TCP. BBR paces by the measured rate, so a lossy link does not slow it down.
 pub const DEFAULT_CONGESTION_CONTROL: &str = "bbr";

@@ -5,6 +5,7 @@
 //! cluster/cluster.key    the cluster's key, 0600; only on administrators
 //! cluster/backup         that key with the genesis and peer addresses, ready to restore, 0600; a purge keeps it
 //! cluster/invites        tickets whose uses this node counts, 0600
+//! cluster/web-invites    public keys of those that were printed since 0.10.0, and so admit through a public URL
 //! cluster/open-tickets   public keys and terms of the tickets without a use limit that it has printed, 0600
 //! cluster/owners/<id>    keys of caches this node owns, 0600
 //! cluster/readers/<id>   keys to read private caches, 0600
@@ -298,6 +299,16 @@ impl ClusterFiles {
         self.write(INVITES, &bytes, FileSecrecy::Secret)
     }
 
+    pub(crate) fn web_invites(&self) -> BTreeSet<NodeId> {
+        let text = self.list(WEB_INVITES);
+        text.lines().filter_map(|line| line.parse().ok()).collect()
+    }
+
+    pub(crate) fn write_web_invites(&self, keys: &BTreeSet<NodeId>) -> Result<()> {
+        let lines: Vec<String> = keys.iter().map(|key| format!("{key}\n")).collect();
+        Ok(self.write_text(WEB_INVITES, &lines.concat())?)
+    }
+
     /// Reads the list of the open tickets that this node has printed. The tickets stay valid if the list is lost.
     pub(crate) fn open_tickets(&self) -> Result<BTreeMap<NodeId, InviteTerms>> {
         let parse = |text: &str| postcard::from_bytes(&decode(text)?).ok();
@@ -481,6 +492,7 @@ const TEMPORARY: &str = "temporary";
 const GENESIS: &str = "genesis";
 const CLUSTER_KEY: &str = "cluster.key";
 const INVITES: &str = "invites";
+const WEB_INVITES: &str = "web-invites";
 const OPEN_TICKETS: &str = "open-tickets";
 const OWNERS: &str = "owners";
 const READERS: &str = "readers";

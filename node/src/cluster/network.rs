@@ -14,3 +14,4 @@ pub(crate) mod port;
 pub(crate) mod query;
 pub(crate) mod reachability;
 pub(crate) mod request;
+pub(crate) mod web;

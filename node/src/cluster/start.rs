@@ -31,6 +31,7 @@ use crate::cluster::network::member_list::{MemberListUpdater, may_be_member, mem
 use crate::cluster::network::names::{NodeNames, agent_string};
 use crate::cluster::network::peer_exchange::PeerExchange;
 use crate::cluster::network::port;
+use crate::cluster::network::web::{own_web_address, web_connector};
 use crate::cluster::paths::outbox::Outbox;
 use crate::cluster::replica::driver::{
     PENDING_MAX, ReactorQueues, ReplicaDriver, ReplicationCounters,
@@ -87,6 +88,8 @@ pub(crate) async fn start(
     let is_ci_job = members.files.is_temporary();
     let mut options = network_options(config, &topic, is_ci_job);
     options.listen = listen.map(listen_addresses).unwrap_or_default();
+    options.external.extend(own_web_address(&local.config));
+    options.web = Some(web_connector(&local.config));
     // A founder may write its log at once. A joiner waits for a peer, which may have an earlier log of this node.
     match reason {
         StartReason::Founded => view.replica().start_first_log(),

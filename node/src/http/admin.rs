@@ -34,7 +34,7 @@ use crate::http::request::{
     ApiResult, AppState, CreatedResult, GuestMarker, authenticate, caveats_only, parse_name,
 };
 use crate::http::state::HttpServer;
-use crate::http::{bucket, builds, cluster, insight, members, push, sharing, tokens};
+use crate::http::{bucket, builds, cluster, insight, members, mesh, push, sharing, tokens};
 use crate::service::caches::listing::PathLister;
 use crate::service::caches::manage::{
     change_caveats, create_cache, destroy_cache, patch_cache, replace_key, tenant_mark_refusal,
@@ -76,7 +76,8 @@ pub(crate) fn routes(server: &Arc<HttpServer>) -> Router<Arc<HttpServer>> {
         .fallback(async || Failure::new(ErrorKind::NotFound, "no such route"))
         .method_not_allowed_fallback(no_such_method)
         .layer(from_fn_with_state(Arc::clone(server), authorize))
-        // Pushes and token exchange do their own authentication.
+        // Pushes, members and token exchange do their own authentication.
+        .merge(mesh::routes())
         .merge(push::routes(server))
         .merge(tokens::unauthenticated_routes())
 }

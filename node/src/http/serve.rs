@@ -4,17 +4,20 @@
 //! connection is closed to admit a new one, so parked connections cannot lock out a build.
 
 use std::collections::HashMap;
+use std::future::poll_fn;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::serve::Listener;
+use futures::FutureExt;
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
-use hyper_util::server::graceful::GracefulShutdown;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::watch;
 use tokio::task::{AbortHandle, Id, JoinError, JoinSet};
 use tokio::time::{MissedTickBehavior, interval, timeout};
+use tokio_util::sync::CancellationToken;
 
 use crate::http::client::{ConnectedClient, HasClientIp};
 use crate::http::connection::{
@@ -66,7 +69,8 @@ struct ListenerConnections {
     start: Instant,
     tasks: JoinSet<()>,
     by_task: HashMap<Id, (Arc<ConnectionActivity>, AbortHandle)>,
-    graceful: GracefulShutdown,
+    /// Has every connection close after its current request.
+    closing: CancellationToken,
 }
 
 impl ListenerConnections {
@@ -93,7 +97,7 @@ impl ListenerConnections {
             start: Instant::now(),
             tasks: JoinSet::new(),
             by_task: HashMap::new(),
-            graceful: GracefulShutdown::new(),
+            closing: CancellationToken::new(),
         }
     }
 
@@ -116,17 +120,15 @@ impl ListenerConnections {
         // The stream is tracked below TLS, so that the time limit of a request's head covers the handshake.
         let stream = TrackedStream::new(stream, Arc::clone(&activity));
         let http = self.http.clone();
-        let watcher = self.graceful.watcher();
+        // Each poll locks the token, so connections do not share one.
+        let closing = self.closing.child_token();
         let tls = self.endpoint.tls.clone();
         let connection = async move {
             let served = match tls {
-                None => {
-                    let stream = TokioIo::new(stream);
-                    watcher.watch(http.serve_connection(stream, service)).await
-                }
+                None => serve_connection(http, stream, service, closing).await,
                 Some(tls) => {
-                    let stream = TokioIo::new(Box::new(tls.accept(stream).await?));
-                    watcher.watch(http.serve_connection(stream, service)).await
+                    let stream = Box::new(tls.accept(stream).await?);
+                    serve_connection(http, stream, service, closing).await
                 }
             };
             served.map_err(std::io::Error::other)
@@ -183,7 +185,13 @@ impl ListenerConnections {
     /// Drains requests in flight until the timeout; idle connections close at once.
     async fn shut_down(mut self) {
         let time_limit = self.local.config.http.shutdown_timeout;
-        if timeout(time_limit, self.graceful.shutdown()).await.is_err() {
+        self.closing.cancel();
+        let drain = async {
+            while let Some(done) = self.tasks.join_next_with_id().await {
+                self.forget(done);
+            }
+        };
+        if timeout(time_limit, drain).await.is_err() {
             let connections = self.by_task.len();
             tracing::warn!(connections, "closing connections still in use");
         }
@@ -191,6 +199,26 @@ impl ListenerConnections {
         let left = i64::try_from(self.by_task.len()).unwrap_or(i64::MAX);
         self.local.metrics.connections.dec_by(left);
     }
+}
+
+/// Serves requests until the connection closes, or becomes a WebSocket. hyper-util's graceful shutdown cannot watch a
+/// connection that may be upgraded.
+async fn serve_connection<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
+    http: http1::Builder,
+    stream: S,
+    service: ConnectionService,
+    closing: CancellationToken,
+) -> hyper::Result<()> {
+    let connection = http.serve_connection(TokioIo::new(stream), service);
+    let mut connection = pin!(connection.with_upgrades());
+    let mut closing = pin!(closing.cancelled_owned().fuse());
+    poll_fn(|cx| {
+        if closing.as_mut().poll(cx).is_ready() {
+            connection.as_mut().graceful_shutdown();
+        }
+        connection.as_mut().poll(cx)
+    })
+    .await
 }
 
 /// The limit in bytes for a request's head, which is its request line and headers.

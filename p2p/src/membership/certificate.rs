@@ -186,11 +186,26 @@ pub struct Delegation {
     pub role: Role,
     /// The widest scopes it may give.
     pub scopes: Scopes,
-    /// Random.
+    /// Random, apart from the mark of [`Delegation::serial_for_web`].
     pub serial: SerialNumber,
     /// The latest expiry of its certificates.
     pub not_after: UnixTime,
 }
+
+impl Delegation {
+    /// A serial number that lets an open ticket admit through a public URL. The mark is part of the serial number
+    /// because the cluster key signs that, and older programs ignore it.
+    pub fn serial_for_web(mut random: SerialNumber) -> SerialNumber {
+        random[..WEB_MARK.len()].copy_from_slice(WEB_MARK);
+        random
+    }
+
+    pub(super) fn is_for_web(&self) -> bool {
+        self.serial.starts_with(WEB_MARK)
+    }
+}
+
+const WEB_MARK: &[u8] = b"for-web1";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DelegatedKeyUsage {

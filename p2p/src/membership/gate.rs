@@ -15,6 +15,9 @@
 //! key of their choice. A node therefore adopts a certificate only if the cluster or an issuer signed it for exactly
 //! this node's keys.
 //!
+//! **Old tickets.** A ticket from before 0.10.0 was safe to leak while no member could be reached from the internet. So
+//! it admits no new node through a public URL. The nodes that have joined with it may connect there.
+//!
 //! **Outdated programs.** Programs before 0.9.0 are refused. Those from 0.3.0 on send the same messages as 0.9.0, so
 //! only their heartbeats tell them apart, and such a newcomer is admitted until its first heartbeat has arrived.
 
@@ -324,6 +327,11 @@ pub trait GateBackend: Send + Sync + 'static {
         sealing_key: SealingKey,
     ) -> BoxFuture<'_, Result<Signed<Certificate>, AdmissionRefusal>>;
 
+    /// Whether this node counts the uses of the ticket `invite`, and printed it before 0.10.0. Never waits.
+    fn is_old_invite(&self, _invite: NodeId) -> bool {
+        false
+    }
+
     /// Issues a renewed certificate, or `None` on failure. Counts no ticket use.
     fn renew(&self, subject: CertificateSubject) -> BoxFuture<'_, Option<Signed<Certificate>>>;
 
@@ -485,6 +493,18 @@ impl<S: GateBackend> AdmissionGate for MemberGate<S> {
             };
             GateResponse { reply, admit }
         })
+    }
+
+    /// Verifies nothing, since `respond` does so for every hello that passes.
+    fn refusal_on_web(&self, remote: NodeId, hello: &[u8]) -> Option<Vec<u8>> {
+        let is_refused = match Hello::decode(hello).ok()?.credential {
+            Credential::Join(join) => self.state.is_old_invite(join.invite),
+            Credential::Member(certificate) => {
+                let ticket = certificate.value().open_ticket()?;
+                !ticket.is_for_web() && self.state.view().tickets.get(&remote) != Some(&ticket.key)
+            }
+        };
+        is_refused.then(|| HelloReply::Refused(AdmissionRefusal::TicketNotForWeb).encode())
     }
 
     fn accept(&self, remote: NodeId, reply: &[u8]) -> Result<(), gate::RefusalReason> {

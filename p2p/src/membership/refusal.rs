@@ -67,6 +67,11 @@ pub enum AdmissionRefusal {
     /// The peer's program is no longer supported. Such a program cannot decode this, so it is never sent.
     #[error("its version is older than 0.9.0: upgrade that node")]
     Outdated,
+    /// Sent only through a public URL, which programs before 0.10.0 do not dial.
+    #[error(
+        "ticket was printed by a version before 0.10.0, and admits nobody through a public URL: ask for a new one"
+    )]
+    TicketNotForWeb,
 }
 
 impl AdmissionRefusal {

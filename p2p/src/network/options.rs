@@ -5,6 +5,7 @@ use std::sync::Arc;
 use libp2p::Multiaddr;
 
 use crate::member_list::MemberList;
+use crate::transport::web::WebConnector;
 
 #[derive(Clone, Debug, Default)]
 pub struct NetworkOptions {
@@ -23,6 +24,8 @@ pub struct NetworkOptions {
     pub mdns: bool,
     /// Addresses to announce in addition to the listen addresses.
     pub external: Vec<Multiaddr>,
+    /// Dials web addresses. Without it, they cannot be reached.
+    pub web: Option<Arc<dyn WebConnector>>,
     /// Whether to reach nodes, and be reachable, through any peer that relays.
     pub relay_client: bool,
     /// Relays to stay connected to, to try first and to announce, with `/p2p/…`.

@@ -31,6 +31,7 @@ use crate::transport::circuits::CircuitTransport;
 use crate::transport::gate::AdmissionGate;
 use crate::transport::tcp::{HolePunchPort, TcpTransport};
 use crate::transport::upgrade::{STREAMS_MAX, build_transport};
+use crate::transport::web::{WebStream, WebTransport};
 
 /// Initial and maximum restart delay. The delay doubles with each panic.
 const BACKOFF: Backoff = Backoff {
@@ -60,6 +61,7 @@ pub(crate) struct SwarmSupervisor {
 /// A swarm and the tasks that libp2p started for it.
 struct SwarmInstance {
     swarm: Swarm<Behaviour>,
+    to_web_transport: mpsc::UnboundedSender<Box<dyn WebStream>>,
     tasks: TaskTracker,
     stop: CancellationToken,
     /// Set by a task that panicked.
@@ -106,7 +108,7 @@ impl SwarmSupervisor {
 
     /// Runs one swarm until it ends. All of its tasks have ended when this returns.
     async fn run_swarm(&mut self, instance: SwarmInstance) -> SwarmExit {
-        let task = SwarmTask::new(instance.swarm, &mut self.state);
+        let task = SwarmTask::new(instance.swarm, instance.to_web_transport, &mut self.state);
         let running = AssertUnwindSafe(task.run(&mut self.commands)).catch_unwind();
         let end = tokio::select! {
             outcome = running => outcome.unwrap_or(SwarmExit::Broken),
@@ -177,8 +179,14 @@ impl SwarmSupervisor {
         let links = self.state.links.clone();
         let circuits = circuits.map(CircuitTransport::new);
         let tcp = self.new_tcp_transport();
-        let transport = build_transport(&self.identity, gate, links, tcp, circuits, STREAMS_MAX)
-            .map_err(|error| NetworkStartError::Identity(error.into()))?;
+        let (to_web_transport, incoming) = mpsc::unbounded_channel();
+        let web = Some(WebTransport {
+            connector: self.state.options.web.clone(),
+            incoming,
+        });
+        let transport =
+            build_transport(&self.identity, gate, links, tcp, circuits, web, STREAMS_MAX)
+                .map_err(|error| NetworkStartError::Identity(error.into()))?;
         let behaviour = Behaviour::new(&self.identity, &self.state.options, client)?;
         let mut swarm = Swarm::new(transport, behaviour, local_peer, config);
         for address in &self.state.options.external {
@@ -188,6 +196,7 @@ impl SwarmSupervisor {
         listen(&mut swarm, &mut self.state)?;
         Ok(SwarmInstance {
             swarm,
+            to_web_transport,
             tasks,
             stop,
             failed,

@@ -27,6 +27,12 @@ pub trait AdmissionGate: Send + Sync + 'static {
     /// Checks the dialer's message on the listener.
     fn respond(&self, remote: NodeId, hello: &[u8]) -> BoxFuture<'_, GateResponse>;
 
+    /// The reply that refuses a hello because it has come through a public URL, which anyone on the internet can reach.
+    /// If there is none, [`respond`](Self::respond) decides as for any other connection.
+    fn refusal_on_web(&self, _remote: NodeId, _hello: &[u8]) -> Option<Vec<u8>> {
+        None
+    }
+
     /// Checks the listener's message on the dialer.
     ///
     /// **Errors**: the reason for refusal. The connection is closed.

@@ -23,7 +23,7 @@ use libp2p::swarm::{
 use libp2p::{Multiaddr, PeerId};
 use tokio::time::{Instant, Sleep, sleep_until};
 
-use crate::multiaddr::{is_circuit, is_dialable};
+use crate::multiaddr::{is_circuit, is_dialable, is_web};
 
 #[derive(Default)]
 pub(crate) struct AutonatClient {
@@ -42,7 +42,7 @@ pub(crate) struct AutonatClient {
 impl AutonatClient {
     /// Records an address if it is worth probing and the set is not full. Returns whether it is a candidate.
     fn admit_candidate(&mut self, address: &Multiaddr) -> bool {
-        if !is_dialable(address) || is_circuit(address) {
+        if !is_dialable(address) || is_circuit(address) || is_web(address) {
             return false;
         }
         let has_capacity = self.candidates.len() < CANDIDATES_MAX;

@@ -1,6 +1,6 @@
-//! Stacks the layers of a connection: TCP or a circuit, noise (encryption), the admission gate, and yamux (streams).
+//! Stacks the layers of a connection: TCP, a circuit or a WebSocket, noise, the admission gate, and yamux (streams).
 //!
-//! A relay cannot read the bytes it carries. Relayed and hole-punched connections pass the same gate.
+//! A relay or proxy cannot read the bytes it carries. Relayed and hole-punched connections pass the same gate.
 //!
 //! The secured upgrade is noise under a name of our own, so that other libp2p programs on the same
 //! network do not even begin a handshake, followed by the gate's two messages inside the encrypted
@@ -35,12 +35,13 @@ use crate::identity::Identity;
 use crate::ids::NodeId;
 use crate::link::LinkTable;
 use crate::transport::circuits::CircuitTransport;
-use crate::transport::gate::{AdmissionGate, GATE_MESSAGE_LEN_MAX, RefusalReason};
+use crate::transport::gate::{AdmissionGate, GATE_MESSAGE_LEN_MAX, GateResponse, RefusalReason};
 use crate::transport::meter::PeerTrafficReporter;
 use crate::transport::muxer::YamuxUpgrade;
 use crate::transport::relay_server::CIRCUITS_PER_PEER_MAX;
 use crate::transport::tap::{HookedStream, StreamHook};
 use crate::transport::tcp::TcpTransport;
+use crate::transport::web::WebTransport;
 
 const PROTOCOL: &str = "/attic-node/noise/1";
 
@@ -67,7 +68,7 @@ pub fn test_transport(
 ) -> Result<Boxed<(PeerId, StreamMuxerBox)>, noise::Error> {
     let links = LinkTable::default();
     let tcp = TcpTransport::default();
-    build_transport(identity, gate, links, tcp, None, streams_max)
+    build_transport(identity, gate, links, tcp, None, None, streams_max)
 }
 
 /// Builds a node's transport, with `streams_max` streams per connection. Every connection passes `gate`, and then
@@ -78,21 +79,48 @@ pub(crate) fn build_transport(
     links: LinkTable,
     tcp: TcpTransport,
     circuits: Option<CircuitTransport>,
+    web: Option<WebTransport>,
     streams_max: usize,
 ) -> Result<Boxed<(PeerId, StreamMuxerBox)>, noise::Error> {
     let secured = GatedNoise {
         noise: noise::Config::new(identity.keypair())?,
         gate,
         links,
+        is_web: false,
     };
     let circuits = circuits.map_or_else(OptionalTransport::none, OptionalTransport::some);
-    Ok(circuits
-        .or_transport(tcp)
+    let sockets = add_layers(circuits.or_transport(tcp), secured.clone(), streams_max);
+    let Some(web) = web else {
+        return Ok(sockets);
+    };
+    let secured = GatedNoise {
+        is_web: true,
+        ..secured
+    };
+    Ok(sockets
+        .or_transport(add_layers(web, secured, streams_max))
+        .map(|connection, _| connection.into_inner())
+        .boxed())
+}
+
+fn add_layers<T>(
+    transport: T,
+    secured: GatedNoise,
+    streams_max: usize,
+) -> Boxed<(PeerId, StreamMuxerBox)>
+where
+    T: Transport + Send + Unpin + 'static,
+    T::Output: AsyncRead + AsyncWrite + Send + Unpin + 'static,
+    T::Error: Send + Sync + 'static,
+    T::Dial: Send + 'static,
+    T::ListenerUpgrade: Send + 'static,
+{
+    transport
         .upgrade(Version::V1Lazy)
         .authenticate(secured)
         .multiplex(YamuxUpgrade { streams_max })
         .timeout(CONNECT_DEADLINE)
-        .boxed())
+        .boxed()
 }
 
 /// The connection upgrade that runs the noise handshake, then the gate's messages.
@@ -101,6 +129,8 @@ struct GatedNoise {
     noise: noise::Config,
     gate: Arc<dyn AdmissionGate>,
     links: LinkTable,
+    /// Whether the connections come through a public URL.
+    is_web: bool,
 }
 
 impl UpgradeInfo for GatedNoise {
@@ -127,7 +157,7 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> InboundConnectionUpgrad
             let (peer, mut channel) = self.noise.upgrade_inbound(socket, info).await?;
             let remote = node_of(&peer)?;
             let gate = &*self.gate;
-            respond_to_hello(gate, remote, &mut channel).await?;
+            respond_to_hello(gate, remote, self.is_web, &mut channel).await?;
             if gate.is_newcomer() {
                 send(&mut channel, &gate.hello(remote)).await?;
                 let reply = receive(&mut channel).await?;
@@ -158,7 +188,7 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> OutboundConnectionUpgra
             send(&mut channel, &gate.hello(remote)).await?;
             let reply = receive(&mut channel).await?;
             if gate.is_from_newcomer(&reply) {
-                respond_to_hello(gate, remote, &mut channel).await?;
+                respond_to_hello(gate, remote, self.is_web, &mut channel).await?;
                 expect_accepted(&mut channel).await?;
             } else {
                 accept_reply(gate, remote, &reply, &mut channel).await?;
@@ -172,10 +202,16 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> OutboundConnectionUpgra
 async fn respond_to_hello<C: AsyncRead + AsyncWrite + Unpin>(
     gate: &dyn AdmissionGate,
     remote: NodeId,
+    is_web: bool,
     channel: &mut C,
 ) -> Result<(), UpgradeError> {
     let hello = receive(channel).await?;
-    let response = gate.respond(remote, &hello).await;
+    let response = if is_web && let Some(reply) = gate.refusal_on_web(remote, &hello) {
+        let admit = false;
+        GateResponse { reply, admit }
+    } else {
+        gate.respond(remote, &hello).await
+    };
     send(channel, &response.reply).await?;
     if !response.admit {
         // The remote reads the reply before it sees the end.

@@ -140,6 +140,10 @@ impl<G: AdmissionGate> AdmissionGate for CloneDetectingGate<G> {
         })
     }
 
+    fn refusal_on_web(&self, remote: NodeId, hello: &[u8]) -> Option<Vec<u8>> {
+        self.inner.refusal_on_web(remote, hello)
+    }
+
     fn accept(&self, remote: NodeId, reply: &[u8]) -> Result<(), RefusalReason> {
         self.inner.accept(remote, reply)?;
         self.clones.receive_handshake(remote, reply);

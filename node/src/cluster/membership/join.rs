@@ -17,7 +17,8 @@ use attic_p2p::membership::hello::AdmissionRefusal;
 use attic_p2p::membership::newcomer::NewcomerGate;
 use attic_p2p::membership::sealing::OpeningKey;
 use attic_p2p::membership::ticket::{Ticket, TicketError};
-use attic_p2p::network::{DialError, NetworkHandle, NetworkOptions, NetworkStartError};
+use attic_p2p::network::{DialError, NetworkHandle, NetworkOptions, NetworkStartError, web_url};
+use attic_p2p::transport::web::WebConnector;
 use attic_store::Backoff;
 use futures::StreamExt;
 use futures::future::join_all;
@@ -25,6 +26,7 @@ use futures::stream::FuturesUnordered;
 use thiserror::Error;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
+use url::Url;
 
 use crate::cluster::files::{ClusterFiles, Credentials};
 use crate::cluster::membership::members::{HandshakeGateBackend, MembershipState, now};
@@ -44,6 +46,7 @@ pub(crate) async fn request_admission(
     identity: &Identity,
     files: &ClusterFiles,
     ticket: &Ticket,
+    web: &Arc<dyn WebConnector>,
 ) -> Result<AdmissionGrant, JoinError> {
     let members = newcomer_state(identity, files, ticket)?;
     let addresses = ticket.addresses();
@@ -53,6 +56,7 @@ pub(crate) async fn request_admission(
         relay_client: addresses
             .iter()
             .any(|address| address.multiaddr().contains("/p2p-circuit")),
+        web: Some(Arc::clone(web)),
         seed: u64::from_le_bytes(random()),
         ..NetworkOptions::default()
     };
@@ -69,6 +73,7 @@ pub(crate) async fn await_admission(
     identity: &Identity,
     files: &ClusterFiles,
     ticket: &Ticket,
+    web: &Arc<dyn WebConnector>,
     listen: &[Multiaddr],
     ended: &CancellationToken,
 ) -> Result<AdmissionGrant, JoinError> {
@@ -83,7 +88,7 @@ pub(crate) async fn await_admission(
     let redial = async {
         loop {
             sleep(REDIAL_AFTER).await;
-            match request_admission(identity, files, ticket).await {
+            match request_admission(identity, files, ticket, web).await {
                 Err(JoinError::Unreachable(_) | JoinError::UnknownRefusal(_)) => {}
                 outcome => return outcome,
             }
@@ -161,14 +166,21 @@ fn admission_grant(
 }
 
 /// Dials until a member admits this node. Each address is dialed for `HEAD_START` before the next is dialed as well, so
-/// that a silent one delays the others only a little. Issuers named in refusals are tried last.
+/// that a silent one delays the others only a little. Issuers named in refusals are tried last. A web address does not
+/// queue, since the network itself gives TCP a head start.
 async fn dial_all(
     network: &NetworkHandle,
     members: &MembershipState,
     addresses: &[NodeAddress],
 ) -> Result<NodeId, JoinError> {
-    let mut queue: Vec<NodeAddress> = addresses.to_vec();
+    let (web, mut queue): (Vec<NodeAddress>, Vec<NodeAddress>) = addresses
+        .iter()
+        .cloned()
+        .partition(|address| public_url(address).is_some());
     let mut dials = FuturesUnordered::new();
+    for address in web {
+        dials.push(dial(network, address));
+    }
     let mut dialed = 0;
     let mut refusal = None;
     let mut failures = Vec::new();
@@ -206,7 +218,8 @@ async fn dial_all(
         return Err(refusal);
     }
     let described = failures.iter().map(|(address, error)| async move {
-        format!("{} ({})", address.multiaddr(), cause(address, error).await)
+        let way = public_url(address).map_or_else(|| address.multiaddr().to_owned(), String::from);
+        format!("{way} ({})", cause(address, error).await)
     });
     Err(JoinError::Unreachable(join_all(described).await))
 }
@@ -233,7 +246,12 @@ async fn dial(
 
 async fn dial_once(network: &NetworkHandle, address: &NodeAddress) -> Result<NodeId, DialError> {
     let unreachable = |why: &str| DialError::Unreachable(why.to_owned());
-    let target = dial_address(address).ok_or_else(|| unreachable("not an address of a node"))?;
+    let target = match public_url(address) {
+        // A load balancer may choose any member. The gate checks that it is one.
+        Some(_) => address.multiaddr().parse().ok(),
+        None => dial_address(address),
+    };
+    let target = target.ok_or_else(|| unreachable("not an address of a node"))?;
     timeout(DIAL_TIMEOUT, network.dial(target))
         .await
         .map_err(|_| unreachable(TIMED_OUT))?
@@ -243,6 +261,10 @@ async fn dial_once(network: &NetworkHandle, address: &NodeAddress) -> Result<Nod
 async fn cause(address: &NodeAddress, error: &DialError) -> String {
     match error {
         DialError::Unreachable(text) | DialError::TurnedAway(text) => {
+            if public_url(address).is_some() {
+                let without_address = text.split_once(": ").map(|(_, cause)| cause);
+                return without_address.unwrap_or(text).to_owned();
+            }
             if text != TIMED_OUT
                 && let Some(address) = dial_address(address)
                 && let Some(server) = identify_server(&address).await
@@ -254,6 +276,12 @@ async fn cause(address: &NodeAddress, error: &DialError) -> String {
         DialError::WrongNode(_) => "another node answers there".to_owned(),
         other => other.to_string(),
     }
+}
+
+/// The URL for which a ticket's address stands, if it is a web address.
+pub(crate) fn public_url(address: &NodeAddress) -> Option<Url> {
+    let address: Multiaddr = address.multiaddr().parse().ok()?;
+    web_url(&address)
 }
 
 fn dial_address(address: &NodeAddress) -> Option<Multiaddr> {

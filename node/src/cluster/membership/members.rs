@@ -53,6 +53,8 @@ pub(crate) struct MembershipState {
     cluster_key: RwLock<Option<ClusterKey>>,
     view: RwLock<Arc<GateView>>,
     invites: RwLock<InviteTable>,
+    /// The keys of the `invites` that admit through a public URL.
+    web_invites: RwLock<BTreeSet<NodeId>>,
     /// The records that arose in handshakes and are not in the log yet.
     unlogged: Mutex<Vec<Record>>,
     /// The refusals of outgoing dials, each with the side that refused, newest last.
@@ -71,10 +73,15 @@ impl MembershipState {
         credentials: Credentials,
     ) -> Result<Self, ClusterFileError> {
         let invites = RwLock::new(files.invites()?);
+        let web_invites = RwLock::new(files.web_invites());
         let membership = LocalMembership::Member(credentials.certificate);
         let key = credentials.cluster_key;
         let members = Self::new(identity, files, credentials.genesis, membership, key);
-        Ok(Self { invites, ..members })
+        Ok(Self {
+            invites,
+            web_invites,
+            ..members
+        })
     }
 
     /// Creates the state in memory. Nothing is written to `files` until the node is a member.
@@ -104,6 +111,7 @@ impl MembershipState {
             files,
             cluster_key: RwLock::new(cluster_key),
             invites: RwLock::default(),
+            web_invites: RwLock::default(),
             unlogged: Mutex::default(),
             refusals: Mutex::default(),
             presented: Mutex::default(),
@@ -441,8 +449,20 @@ impl MembershipState {
         let key = InviteKey::from_seed(random());
         let invite = Invite::new(key.id(), terms.clone(), uses)?;
         self.change_invites(|invites| invites.add(invite, now()))??;
+        self.add_web_invite(key.id())?;
         let kind = TicketKind::Counted(terms);
         Ok(Ticket::new(self.genesis(), addresses, key, kind)?)
+    }
+
+    /// Lets a counted ticket admit through a public URL, and forgets the tickets that are gone. Blocks on the disk.
+    fn add_web_invite(&self, key: NodeId) -> Result<(), ClusterFileError> {
+        // This lock also serializes the changes of the file.
+        let invites = self.invites.upgradable_read();
+        let mut keys: BTreeSet<NodeId> = invites.list().map(Invite::key).collect();
+        keys.retain(|known| *known == key || self.web_invites.read().contains(known));
+        self.files.write_web_invites(&keys)?;
+        *self.web_invites.write() = keys;
+        Ok(())
     }
 
     /// Counts a ticket's use by `node`. Returns its terms, and whether it is the node's first use. Blocks on the disk.
@@ -565,6 +585,12 @@ impl GateBackend for HandshakeGateBackend {
         Box::pin(async move { redeemed.await.unwrap_or(Err(AdmissionRefusal::Unavailable)) })
     }
 
+    fn is_old_invite(&self, invite: NodeId) -> bool {
+        let invites = self.0.invites.read();
+        let is_known = invites.list().any(|known| known.key() == invite);
+        is_known && !self.0.web_invites.read().contains(&invite)
+    }
+
     fn renew(&self, subject: CertificateSubject) -> BoxFuture<'_, Option<Signed<Certificate>>> {
         Box::pin(std::future::ready(self.0.certify(subject)))
     }
@@ -633,7 +659,7 @@ pub(crate) fn open_ticket(
         usage: DelegatedKeyUsage::Invite,
         role: terms.role,
         scopes: terms.scopes,
-        serial: random(),
+        serial: Delegation::serial_for_web(random()),
         not_after: terms.not_after,
     };
     let kind = TicketKind::Open(Box::new(Signed::new(delegation, cluster_key)));

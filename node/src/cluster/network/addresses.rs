@@ -9,7 +9,7 @@ use attic_p2p::Multiaddr;
 use attic_p2p::fetch::SourceTier;
 use attic_p2p::ids::NodeId;
 use attic_p2p::membership::ticket::Ticket;
-use attic_p2p::network::{PeerInfo, is_circuit, is_named, is_public};
+use attic_p2p::network::{PeerInfo, is_circuit, is_named, is_public, is_web};
 use attic_p2p::record::{MemberContact, RelayHubReason};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -17,6 +17,7 @@ use tokio::sync::Notify;
 use crate::cluster::context::ClusterContext;
 use crate::cluster::membership::join::with_peer_id;
 use crate::cluster::network::names::agent_string;
+use crate::cluster::network::web::own_web_address;
 use crate::config::ClusterConfig;
 use crate::sys::interfaces::{self, AddressRank};
 
@@ -31,6 +32,8 @@ pub(crate) struct AddressBook {
 struct PeerAddresses {
     /// An address with a host name, which still leads to the peer after its IP address has changed.
     named: Option<Multiaddr>,
+    /// The address of its public URL.
+    web: Option<Multiaddr>,
     /// The others. The one at which the peer was last reached comes last.
     numeric: Vec<Multiaddr>,
 }
@@ -54,6 +57,10 @@ impl AddressBook {
 
     pub(crate) fn remember(&self, node: NodeId, address: Multiaddr) {
         self.update(node, |known| {
+            if is_web(&address) {
+                known.web = Some(address);
+                return;
+            }
             if is_named(&address) {
                 known.named = Some(address);
                 return;
@@ -68,11 +75,13 @@ impl AddressBook {
 
     /// Adds the addresses at which a peer says that it listens. They displace the oldest of the others.
     pub(crate) fn remember_advertised(&self, node: NodeId, mut advertised: Vec<Multiaddr>) {
+        let web = advertised.iter().find(|address| is_web(address)).cloned();
         advertised.retain(|address| {
             AddressScope::of(address) == AddressScope::Routed && ip_of(address).is_some()
         });
         advertised.truncate(NUMERIC_MAX - 2);
         self.update(node, |known| {
+            known.web = web;
             let last = known.numeric.pop();
             advertised.retain(|address| Some(address) != last.as_ref());
             known.numeric.retain(|other| !advertised.contains(other));
@@ -103,7 +112,7 @@ impl AddressBook {
     pub(crate) fn remembered(&self) -> Vec<Multiaddr> {
         let mut all = Vec::new();
         for (node, known) in self.peers.lock().iter() {
-            let addresses = known.named.iter().chain(&known.numeric);
+            let addresses = known.web.iter().chain(&known.named).chain(&known.numeric);
             all.extend(addresses.filter_map(|address| with_peer_id(address, node)));
         }
         all
@@ -127,14 +136,14 @@ impl AddressBook {
     }
 }
 
-/// Returns this node's addresses, the best first, because tickets and contact records can carry only a few. The
+/// Returns this node's TCP addresses, the best first, because tickets and contact records can carry only a few. The
 /// configured ones come first, then one public address of each IP version, then those that other machines most likely
 /// reach. Minor addresses, such as those of container bridges, are left out if there are other direct ones.
 pub(crate) fn own_addresses(context: &ClusterContext) -> Vec<Multiaddr> {
     let announced = parse_all(&context.local.config.cluster.announce);
     // The network's list includes the announced addresses.
     let mut others = context.network.listen_addresses();
-    others.retain(|address| !announced.contains(address));
+    others.retain(|address| !announced.contains(address) && !is_web(address));
     let ranks = interfaces::rank_addresses();
     let rank = |address: &Multiaddr| ip_of(address).and_then(|ip| ranks.get(&ip).copied());
     // The ranks order the interfaces by their use to others. A relay's address, or one that peers saw, has none.
@@ -175,7 +184,10 @@ fn public_addresses(addresses: &[Multiaddr]) -> Vec<Multiaddr> {
 /// Returns this node's log record with its name, its addresses, and whether it relays for others.
 pub(crate) fn own_contact(context: &ClusterContext) -> MemberContact {
     let config = &context.local.config.cluster;
-    let addresses = own_addresses(context);
+    let mut addresses = own_addresses(context);
+    if let Some(web) = own_web_address(&context.local.config) {
+        addresses.insert(addresses.len().min(1), web);
+    }
     let hub = match config.relay_server {
         Some(true) => Some(RelayHubReason::Configured),
         None if !config.announce.is_empty() || addresses.iter().any(is_likely_public) => {
@@ -195,8 +207,10 @@ pub(crate) fn ticket_addresses(
     let mut others = Vec::new();
     // A connected peer contributes one circuit and its best direct address, or, if that is public, one of each kind.
     for peer in context.network.peers() {
-        let (circuits, direct): (Vec<_>, _) =
-            peer_addresses(&peer).into_iter().partition(is_circuit);
+        let (circuits, direct): (Vec<_>, _) = peer_addresses(&peer)
+            .into_iter()
+            .filter(|address| !is_web(address))
+            .partition(is_circuit);
         let best = direct
             .iter()
             .min_by_key(|address| AddressDialRank::of(&peer, address));
@@ -228,7 +242,7 @@ pub(crate) fn ticket_addresses(
         let reached_at = book.address_of(&node);
         let mut known = vec![reached_at.filter(is_public)?];
         if let Some(contact) = context.view.directory().contact(node) {
-            known.extend(contact.addresses.iter().cloned());
+            known.extend(contact.addresses.iter().filter(|at| !is_web(at)).cloned());
         }
         let chosen = public_addresses(&known);
         (!chosen.is_empty()).then_some((AddressDialRank::PublicOffline, node, chosen))
@@ -251,6 +265,20 @@ pub(crate) fn ticket_addresses(
     let insert_at = insert_at.min(all.len());
     all.splice(insert_at..insert_at, later_own.into_iter().map(with_own_id));
     all
+}
+
+/// Returns the web address of another member, of a connected one if possible.
+pub(crate) fn member_web_address(
+    context: &ClusterContext,
+    book: &AddressBook,
+) -> Option<(NodeId, Multiaddr)> {
+    let mut all = Vec::new();
+    for (node, known) in book.peers.lock().iter() {
+        all.extend(known.web.clone().map(|address| (*node, address)));
+    }
+    all.retain(|(node, _)| !context.view.is_temporary(*node));
+    all.into_iter()
+        .min_by_key(|(node, _)| !context.is_connected(node))
 }
 
 /// How likely it is that a peer's address can be dialed from another network, the most likely first.
@@ -333,9 +361,9 @@ pub(crate) fn peer_addresses(peer: &PeerInfo) -> Vec<Multiaddr> {
     keep_widest_scope(addresses)
 }
 
-/// Returns the IP address in `address`, or `None` for a relayed address or a host name.
+/// Returns the IP address in `address`, or `None` for a relayed address, a web address or a host name.
 fn ip_of(address: &Multiaddr) -> Option<IpAddr> {
-    if is_circuit(address) {
+    if is_circuit(address) || is_web(address) {
         return None;
     }
     address.to_string().split('/').nth(2)?.parse().ok()
@@ -400,12 +428,13 @@ mod tests {
         .map(address);
         let book = AddressBook::new(&[]);
         book.remember(node, public.clone());
-        book.remember_advertised(node, vec![private.clone(), loopback]);
+        let web: Multiaddr = "/dns/example.org/tcp/443/wss".parse().unwrap();
+        book.remember_advertised(node, vec![web.clone(), private.clone(), loopback]);
         book.remember(node, named.clone());
 
         let restarted = AddressBook::new(&book.remembered());
         assert_eq!(restarted.address_of(&node), Some(public.clone()));
-        let expected = [named, private, public].map(|one| with_peer_id(&one, &node).unwrap());
+        let expected = [web, named, private, public].map(|one| with_peer_id(&one, &node).unwrap());
         assert_eq!(restarted.remembered(), expected);
     }
 

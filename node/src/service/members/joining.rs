@@ -17,10 +17,11 @@ use crate::api::failure::Failure;
 use crate::cluster::context::ClusterContext;
 use crate::cluster::files::ClusterFiles;
 use crate::cluster::membership::join::{
-    AdmissionGrant, JoinError, LISTEN_FOR, await_admission, request_admission,
+    AdmissionGrant, JoinError, LISTEN_FOR, await_admission, public_url, request_admission,
 };
 use crate::cluster::network::addresses::{is_likely_public, outside_address};
 use crate::cluster::network::port;
+use crate::cluster::network::web::web_connector;
 use crate::cluster::start::{StartReason, listen_addresses};
 use crate::service::Services;
 use crate::service::cluster::Cluster;
@@ -96,12 +97,18 @@ pub(crate) async fn enter_or_wait(
         TicketKind::Open(_) => (NEEDS_PUBLIC_MEMBER, "a member"),
         TicketKind::Counted(_) => (NEEDS_OPEN_TICKET, "the node that printed the ticket"),
     };
-    let needed = if has_public_address(ticket) {
+    let has_url = ticket.addresses().iter().any(|at| public_url(at).is_some());
+    let needed = if has_url {
+        NEEDS_WEBSOCKETS
+    } else if has_public_address(ticket) {
         NEEDS_OPEN_PORT
     } else {
         needed
     };
     unreached.message += &format!(". Check that {dialer} is on. {needed}");
+    if !has_url {
+        unreached.message += &format!(". {BY_PUBLIC_URL}");
+    }
     if is_temporary || has_public_address(ticket) {
         unreached.message += &format!(". {BY_ENDPOINT}");
     }
@@ -212,10 +219,11 @@ async fn get_admitted(
     wait: Option<&InboundDialWait>,
 ) -> Result<AdmissionGrant, JoinError> {
     let files = ClusterFiles::new(&services.local.data);
+    let web = web_connector(&services.local.config);
     let Some(wait) = wait else {
-        return request_admission(identity, &files, ticket).await;
+        return request_admission(identity, &files, ticket, &web).await;
     };
-    await_admission(identity, &files, ticket, &wait.listen, &wait.ended).await
+    await_admission(identity, &files, ticket, &web, &wait.listen, &wait.ended).await
 }
 
 fn joined_caches(services: &Services, context: &ClusterContext) -> Vec<JoinedCache> {
@@ -263,6 +271,10 @@ const NEEDS_OPEN_TICKET: &str = "Only the node that printed this ticket admits w
 const NEEDS_PUBLIC_MEMBER: &str = "From another network, use a ticket that was printed after a member \
     with a public address had joined";
 const NEEDS_OPEN_PORT: &str = "The ticket names a public address. Check that this machine is online, \
-    and that no firewall blocks its TCP port, by default 7746. A web proxy does not pass the members' traffic";
-const BY_ENDPOINT: &str = "Where only https gets through, do not join: set ATTIC_NODE_ENDPOINT to a member's \
+    and that no firewall blocks its TCP port, by default 7746";
+const NEEDS_WEBSOCKETS: &str = "The ticket names a URL. Check that this node can open it, with `https_proxy` \
+    set if the network has a proxy, and run `sudo attic-node doctor` on the member that has this URL";
+const BY_PUBLIC_URL: &str = "Where only https gets through, set `http.public-url` on a member, and print a new \
+    ticket there";
+const BY_ENDPOINT: &str = "To use a cache without joining, set ATTIC_NODE_ENDPOINT to a member's \
     URL, and ATTIC_NODE_TOKEN to a token from `sudo attic-node token create`";

@@ -9,7 +9,7 @@ use attic_p2p::membership::address::NodeAddress;
 use attic_p2p::membership::hello::AdmissionRefusal;
 use attic_p2p::membership::invite::InviteTerms;
 use attic_p2p::membership::ticket::Ticket;
-use attic_p2p::network::{ConnectionDirection, PeerInfo};
+use attic_p2p::network::{ConnectionDirection, PeerInfo, is_web};
 use tokio::time::sleep;
 use url::Host;
 
@@ -19,9 +19,12 @@ use crate::api::cluster::{InviteReply, InviteRequest};
 use crate::api::failure::Failure;
 use crate::cluster::context::ClusterContext;
 use crate::cluster::membership::members::now;
-use crate::cluster::network::addresses::{AddressScope, own_addresses, ticket_addresses};
+use crate::cluster::network::addresses::{
+    AddressScope, member_web_address, own_addresses, ticket_addresses,
+};
 use crate::cluster::network::query::SecretText;
 use crate::cluster::network::request::RedeemTicket;
+use crate::cluster::network::web::own_web_address;
 use crate::service::errors::ticket_failure;
 use crate::service::members::admins::{parse_scopes, public_names, require_admin, wait_until};
 use crate::service::members::first_sync;
@@ -73,6 +76,15 @@ pub(crate) async fn invite(
     if let Some(named) = public_address(services, &cluster.context) {
         // This address does not come first, because the name may belong to a proxy on another machine.
         addresses.insert(addresses.len().min(1), (cluster.context.me, named));
+    }
+    let web = match (own_web_address(&services.local.config), request.uses) {
+        (Some(own), _) => Some((cluster.context.me, own)),
+        (None, None) => member_web_address(&cluster.context, &cluster.member.addresses),
+        (None, Some(_)) => None,
+    };
+    // A web address works from any network, so it always has a place.
+    if let Some(web) = web {
+        addresses.insert(addresses.len().min(Ticket::ADDRESSES_MAX - 1), web);
     }
     let addresses: Vec<NodeAddress> = addresses
         .iter()
@@ -146,7 +158,8 @@ pub(crate) async fn redeem(
 async fn wait_for_addresses(context: &ClusterContext, listen: Option<SocketAddr>) {
     let listens_everywhere = listen.is_some_and(|address| address.ip().is_unspecified());
     let is_enough = |address: &Multiaddr| {
-        !listens_everywhere || AddressScope::of(address) == AddressScope::Routed
+        !is_web(address)
+            && (!listens_everywhere || AddressScope::of(address) == AddressScope::Routed)
     };
     let mut before = Vec::new();
     for _ in 0..ADDRESS_TRIES {

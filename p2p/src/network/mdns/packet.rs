@@ -16,7 +16,7 @@ use libp2p::multiaddr::Protocol;
 
 use crate::dialer::ADDRESSES_MAX;
 use crate::ids::NodeId;
-use crate::multiaddr::{is_circuit, is_dialable, join, split};
+use crate::multiaddr::{is_circuit, is_dialable, is_web, join, split};
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum MdnsPacket {
@@ -125,7 +125,7 @@ fn candidate_addresses(
     at_source
         .into_iter()
         .chain(is_named_usable.then(|| named.clone()))
-        .filter(|address| is_dialable(address) && !is_circuit(address))
+        .filter(|address| is_dialable(address) && !is_circuit(address) && !is_web(address))
 }
 
 fn service_name() -> Name {

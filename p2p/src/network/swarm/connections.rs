@@ -12,7 +12,7 @@ use libp2p::{Multiaddr, PeerId, identify, ping, relay};
 use crate::control::REQUEST_DEADLINE;
 use crate::dialer::AddressOrigin;
 use crate::ids::NodeId;
-use crate::multiaddr::{is_circuit, is_dialable, is_loopback, is_public, join, split};
+use crate::multiaddr::{is_circuit, is_dialable, is_loopback, is_public, is_web, join, split};
 use crate::network::event::{ConnectionDirection, NetworkEvent};
 use crate::network::swarm::peers::{PeerConnection, PeerConnections, PendingReroute};
 use crate::network::swarm::rate_limit::PeerActivity;
@@ -110,7 +110,7 @@ impl SwarmTask<'_> {
         }
         let connection = peer.connection(id)?;
         connection.is_identified = true;
-        if connection.relay.is_none() {
+        if connection.relay.is_none() && !is_web(&connection.address) {
             // Dials to public addresses leave from the port for hole punching, so the peer saw the router's mapping.
             let left_from_punch_port = connection.is_dialable && is_public(&connection.address);
             self.on_observed_address(&info.observed_addr, left_from_punch_port);
@@ -131,7 +131,7 @@ impl SwarmTask<'_> {
     fn record_addresses(&mut self, node: NodeId, info: &identify::Info) -> Option<()> {
         let now = Instant::now();
         let peer = self.peers.get_mut(&node)?;
-        let listening: Vec<Multiaddr> = info
+        let mut listening: Vec<Multiaddr> = info
             .listen_addrs
             .iter()
             .filter_map(|address| match split(address)? {
@@ -143,8 +143,10 @@ impl SwarmTask<'_> {
                 is_dialable(address) && (peer.is_on_this_host() || !is_loopback(address))
             })
             .filter(|address| self.state.options.uses_relays() || !is_circuit(address))
-            .take(LISTEN_ADDRESSES_MAX)
             .collect();
+        // A web address works from any network, so it must survive every limit on the number of addresses.
+        listening.sort_by_key(|address| !is_web(address));
+        listening.truncate(LISTEN_ADDRESSES_MAX);
         let dialer = &mut self.state.dialer;
         let direct = peer.direct();
         // The dialer evicts the oldest of too many addresses, so those on the host in use are added again, last.

@@ -8,9 +8,11 @@ use libp2p::swarm::DialError as Failure;
 use libp2p::swarm::dial_opts::{DialOpts, PeerCondition};
 use libp2p::{Multiaddr, noise};
 
-use crate::dialer::DialTarget;
+use crate::dialer::{AddressOrigin, DialTarget};
 use crate::ids::NodeId;
-use crate::multiaddr::{is_circuit, is_dialable, is_named, is_public, split, without_peer_id};
+use crate::multiaddr::{
+    is_circuit, is_dialable, is_named, is_public, is_web, join, split, without_peer_id,
+};
 use crate::network::behaviour::PENDING_MAX;
 use crate::network::command::ReplySender;
 use crate::network::error::DialError;
@@ -121,7 +123,9 @@ impl SwarmTask<'_> {
             return self.on_dial_failed(attempt, &Failure::LocalPeerId { address: first });
         }
         // A public peer is dialed from the hole punching port, so that it can report how the router maps that port.
-        let keep_port = addresses.iter().any(is_public);
+        let keep_port = addresses.iter().any(|at| is_public(at) && !is_web(at));
+        // libp2p dials only a few addresses at a time, and a web address must not wait for silent ones.
+        addresses.sort_by_key(|address| !is_web(address));
         let opts = match peer {
             Some(peer) => {
                 attempt.fallbacks.clone_from(&addresses);
@@ -156,6 +160,18 @@ impl SwarmTask<'_> {
         let now = Instant::now();
         let error = to_dial_error(failure, attempt.node);
         tracing::debug!(target = ?attempt.target, %error, "dial");
+        // A load balancer has chosen another member, which can then be reached there and relay to the expected one.
+        if let Failure::WrongPeerId { obtained, address } = failure
+            && is_web(address)
+        {
+            let found = join(
+                NodeId::from_peer_id(obtained),
+                &without_peer_id(address.clone()),
+            );
+            self.state
+                .dialer
+                .add(now, &found, AddressOrigin::Remembered);
+        }
         let untried = untried(&mut attempt, failure, &error);
         if !untried.is_empty() {
             return self.dial(attempt, untried);

@@ -11,7 +11,7 @@ use libp2p::{Multiaddr, PeerId};
 
 use crate::fetch::SourceTier;
 use crate::ids::NodeId;
-use crate::multiaddr::{is_loopback, relay_of, without_peer_id};
+use crate::multiaddr::{is_loopback, is_web, relay_of, without_peer_id};
 use crate::network::command::NetworkCommand;
 use crate::network::event::ConnectionDirection;
 use crate::network::status::PeerInfo;
@@ -92,10 +92,12 @@ impl PeerConnection {
     }
 
     /// The peer's distance: `Wan` if relayed, `Site` if direct with a long round trip, and `Lan` if that is short or
-    /// not measured yet. A neighbour that mDNS has found is `Lan` even if it is slow.
+    /// not measured yet. A neighbour that mDNS has found is `Lan` even if it is slow. A public URL is always `Site`.
     fn tier(&self, is_neighbour: bool) -> SourceTier {
         if self.relay.is_some() {
             SourceTier::Wan
+        } else if is_web(&self.address) {
+            SourceTier::Site
         } else if is_neighbour || is_loopback(&self.address) || self.min_rtt < Some(FAR_ROUND_TRIP)
         {
             SourceTier::Lan
@@ -193,11 +195,13 @@ impl PeerConnections {
     }
 
     /// The connection to use. A node reconnects only if it has lost its connection or found a better route, so the
-    /// newest wins. Among connections that were made at about the same time, a direct one wins.
+    /// newest wins. Among connections that were made at about the same time, TCP beats WebSocket, and both a relay.
     pub(super) fn best(&self) -> &PeerConnection {
         let newest = self.newest();
-        self.direct()
-            .filter(|direct| direct.is_young(newest.since))
+        self.connections
+            .iter()
+            .filter(|other| other.is_young(newest.since))
+            .max_by_key(|other| (other.relay.is_none(), !is_web(&other.address)))
             .unwrap_or(newest)
     }
 

@@ -1,7 +1,8 @@
 //! Dials a peer that is out of reach while a client waits for it, whatever the dialer's backoff says.
 //!
 //! TCP doubles its pause after each lost packet, on an open connection as in a handshake. So each attempt begins with a
-//! plain TCP handshake that is abandoned after a second, and the peer is dialed only if that succeeds.
+//! plain TCP handshake that is abandoned after a second, and the peer is dialed only if that succeeds. A web
+//! address is dialed in any case, because it may be reachable only through a proxy.
 
 use std::time::Instant;
 
@@ -11,6 +12,7 @@ use libp2p::Multiaddr;
 
 use crate::ids::NodeId;
 use crate::link::{PROBE_INTERVAL, Reachability};
+use crate::multiaddr::is_web;
 use crate::network::behaviour::PENDING_MAX;
 use crate::network::swarm::resolve::resolve;
 use crate::network::swarm::route_upgrade::connects_within;
@@ -44,7 +46,10 @@ impl SwarmTask<'_> {
         // The event loop dials the addresses that this future returns.
         self.lookups.push(Box::pin(async move {
             let mut addresses = resolve(&addresses).await;
-            if !is_any_open(&addresses).await || link.reachability() == Reachability::Reachable {
+            if !is_any_open(&addresses).await {
+                addresses.retain(is_web);
+            }
+            if link.reachability() == Reachability::Reachable {
                 addresses.clear();
             }
             (attempt, addresses)

@@ -3,6 +3,8 @@
 //!
 //! The newest connection replaces the others, so an address is dialed only after a plain TCP handshake has shown that
 //! it is nearer. A round trip of at least [`FAR_ROUND_TRIP`] means that the peer is not in the same building.
+//!
+//! A connection through a public URL is replaced by any TCP address that responds, however far it is.
 
 use std::net::IpAddr;
 use std::time::{Duration, Instant};
@@ -13,9 +15,12 @@ use libp2p::Multiaddr;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use crate::multiaddr::socket_address;
+use crate::multiaddr::{is_public, is_web, socket_address};
+use crate::network::swarm::peers::PeerConnection;
+use crate::network::swarm::resolve::resolve;
 use crate::network::swarm::{DialAttempt, SwarmTask};
 use crate::progress::FAR_ROUND_TRIP;
+use crate::transport::tcp::would_leak_to_provider;
 
 impl SwarmTask<'_> {
     pub(super) fn probe_nearer_addresses(&mut self, now: Instant) {
@@ -29,12 +34,19 @@ impl SwarmTask<'_> {
             let Some(connection) = peer.only_direct() else {
                 continue;
             };
-            let to_beat = |rtt| networks.round_trip_to_beat(&connection.address, rtt);
-            let Some(limit) = connection.min_rtt.and_then(to_beat) else {
-                continue;
+            let (candidates, limit) = if is_web(&connection.address) {
+                let mut candidates = self.state.dialer.addresses_of(*node);
+                candidates.retain(|address| self.may_replace_web(address, connection));
+                (candidates, DIRECT_HANDSHAKE_MAX)
+            } else {
+                let to_beat = |rtt| networks.round_trip_to_beat(&connection.address, rtt);
+                let Some(limit) = connection.min_rtt.and_then(to_beat) else {
+                    continue;
+                };
+                let mut candidates = peer.listening.clone();
+                candidates.retain(|address| networks.may_be_nearer(address, &connection.address));
+                (candidates, limit)
             };
-            let mut candidates = peer.listening.clone();
-            candidates.retain(|address| networks.may_be_nearer(address, &connection.address));
             if candidates.is_empty() || capacity == 0 {
                 continue;
             }
@@ -48,11 +60,20 @@ impl SwarmTask<'_> {
             };
             // The event loop dials the addresses that this future returns.
             self.lookups.push(Box::pin(async move {
+                let candidates = resolve(&candidates).await;
                 let probes = candidates.into_iter().map(|at| connects_within(at, limit));
                 let nearer = join_all(probes).await.into_iter().flatten();
                 (attempt, nearer.collect())
             }));
         }
+    }
+
+    /// Only the side that has dialed tries private addresses. Otherwise a server would probe every home network.
+    fn may_replace_web(&self, address: &Multiaddr, connection: &PeerConnection) -> bool {
+        !is_web(address)
+            && (connection.is_dialable || is_public(address))
+            && !self.listen_addresses.contains(address)
+            && !would_leak_to_provider(address)
     }
 }
 
@@ -110,4 +131,5 @@ impl LocalNetworks {
     }
 }
 
+const DIRECT_HANDSHAKE_MAX: Duration = Duration::from_secs(1);
 const PROBE_INTERVAL: Duration = Duration::from_secs(15);

@@ -9,7 +9,6 @@ use libp2p::core::Endpoint;
 use libp2p::core::transport::{DialOpts, PortUse};
 
 use super::*;
-use crate::transport::gate::GateResponse;
 
 /// A gate that admits everybody.
 pub(crate) struct OpenGate;
@@ -78,6 +77,7 @@ async fn silent_peer_times_out() {
         links: LinkTable::default(),
         noise: noise::Config::new(Identity::from_seed([1; 32]).keypair()).unwrap(),
         gate: Arc::new(OpenGate),
+        is_web: false,
     };
     let begun = tokio::time::Instant::now();
     let listened = secured.clone().upgrade_inbound(SilentPeer, PROTOCOL).await;

@@ -1,0 +1,211 @@
+//! WebSockets (RFC 6455) as byte streams, over connections that hyper has upgraded.
+
+use std::io;
+use std::pin::Pin;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use attic_store::http_client::{HttpClient, HttpClientOptions, HttpError, ProxySettings};
+use bytes::{Buf, Bytes};
+use futures::{AsyncRead, AsyncWrite, SinkExt, StreamExt};
+use http_body_util::Empty;
+use hyper::header::{
+    CONNECTION, HeaderMap, HeaderName, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY,
+    SEC_WEBSOCKET_VERSION, UPGRADE, USER_AGENT,
+};
+use hyper::upgrade::{self, Upgraded};
+use hyper::{Request, StatusCode};
+use hyper_util::rt::TokioIo;
+use thiserror::Error;
+use tokio_tungstenite::WebSocketStream;
+use tokio_tungstenite::tungstenite::handshake::client::generate_key;
+use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
+use tokio_tungstenite::tungstenite::protocol::{Role, WebSocketConfig};
+use tokio_tungstenite::tungstenite::{Error as FramingError, Message};
+use url::Url;
+
+use crate::sys::http_client::AGENT;
+use crate::sys::tls::client_config;
+
+/// Reads and writes the bytes of binary messages, whose boundaries mean nothing.
+#[derive(Debug)]
+pub(crate) struct WebSocket {
+    messages: WebSocketStream<TokioIo<Upgraded>>,
+    unread: Bytes,
+}
+
+impl WebSocket {
+    /// The server's end, once it has responded with status 101 and [`accept_headers`].
+    pub(crate) async fn accept(connection: Upgraded) -> Self {
+        Self::new(connection, Role::Server).await
+    }
+
+    async fn new(connection: Upgraded, role: Role) -> Self {
+        let config = WebSocketConfig::default()
+            .read_buffer_size(BUFFER_LEN)
+            .write_buffer_size(BUFFER_LEN)
+            // Only a peer that sends pings and reads nothing fills this much.
+            .max_write_buffer_size(4 * BUFFER_LEN)
+            .max_frame_size(Some(BUFFER_LEN))
+            .max_message_size(Some(BUFFER_LEN));
+        let connection = TokioIo::new(connection);
+        Self {
+            messages: WebSocketStream::from_raw_socket(connection, role, Some(config)).await,
+            unread: Bytes::new(),
+        }
+    }
+}
+
+impl AsyncRead for WebSocket {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut [u8],
+    ) -> Poll<io::Result<usize>> {
+        while self.unread.is_empty() {
+            match ready!(self.messages.poll_next_unpin(cx)) {
+                Some(Ok(Message::Binary(bytes))) => self.unread = bytes,
+                Some(Ok(Message::Close(_))) | None => return Poll::Ready(Ok(0)),
+                Some(Ok(_)) => {}
+                Some(Err(error)) => return Poll::Ready(Err(to_io_error(error))),
+            }
+        }
+        let len = self.unread.len().min(buffer.len());
+        self.unread.copy_to_slice(&mut buffer[..len]);
+        Poll::Ready(Ok(len))
+    }
+}
+
+impl AsyncWrite for WebSocket {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        ready!(self.messages.poll_ready_unpin(cx)).map_err(to_io_error)?;
+        let len = bytes.len().min(MESSAGE_LEN_MAX);
+        let message = Message::Binary(Bytes::copy_from_slice(&bytes[..len]));
+        let sent = self.messages.start_send_unpin(message);
+        Poll::Ready(sent.map(|()| len).map_err(to_io_error))
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.messages.poll_flush_unpin(cx).map_err(to_io_error)
+    }
+
+    fn poll_close(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.messages.poll_close_unpin(cx).map_err(to_io_error)
+    }
+}
+
+fn to_io_error(error: FramingError) -> io::Error {
+    match error {
+        FramingError::Io(error) => error,
+        other => io::Error::new(io::ErrorKind::ConnectionReset, other),
+    }
+}
+
+/// The headers of the response that accepts a WebSocket. `None` if the request's headers do not open one.
+pub(crate) fn accept_headers(request: &HeaderMap) -> Option<[(HeaderName, String); 3]> {
+    let protocol = request.get(UPGRADE)?.as_bytes();
+    if !protocol.eq_ignore_ascii_case(PROTOCOL.as_bytes()) {
+        return None;
+    }
+    let key = request.get(SEC_WEBSOCKET_KEY)?.as_bytes();
+    Some([
+        (CONNECTION, "upgrade".to_owned()),
+        (UPGRADE, PROTOCOL.to_owned()),
+        (SEC_WEBSOCKET_ACCEPT, derive_accept_key(key)),
+    ])
+}
+
+/// Opens WebSockets, through a proxy if there is one. Certificates are checked as for downloads.
+#[derive(Debug)]
+pub(crate) struct WebSocketClient {
+    http: HttpClient<Empty<Bytes>>,
+    /// A laptop's proxy may exist in only one of its networks. This client is used if the proxy makes no connection.
+    without_proxy: Option<HttpClient<Empty<Bytes>>>,
+}
+
+#[derive(Debug, Error)]
+pub(crate) enum WebSocketError {
+    #[error(transparent)]
+    Http(#[from] HttpError),
+    #[error("the reverse proxy does not pass the headers Upgrade and Connection")]
+    NotUpgraded,
+    #[error("the server responds with status {0}, and not with a WebSocket")]
+    Status(StatusCode),
+    #[error("open a WebSocket")]
+    Handshake(#[source] Box<dyn std::error::Error + Send + Sync>),
+}
+
+impl WebSocketClient {
+    /// Opens no connection.
+    pub(crate) fn new(proxies: ProxySettings) -> Self {
+        let has_proxy = !proxies.http.is_empty() || !proxies.https.is_empty();
+        Self {
+            http: http_client(proxies),
+            without_proxy: has_proxy.then(|| http_client(ProxySettings::default())),
+        }
+    }
+
+    /// Connects to an `http://` or `https://` URL. Has no overall timeout, and dropping the future is safe.
+    pub(crate) async fn open(&self, url: &Url) -> Result<WebSocket, WebSocketError> {
+        let opened = open_with(&self.http, url).await;
+        let Some(without_proxy) = &self.without_proxy else {
+            return opened;
+        };
+        match opened {
+            Err(WebSocketError::Http(error)) => match open_with(without_proxy, url).await {
+                // In a network that needs the proxy, its error is the one that helps.
+                Err(WebSocketError::Http(_)) => Err(error.into()),
+                opened => opened,
+            },
+            opened => opened,
+        }
+    }
+}
+
+fn http_client(proxies: ProxySettings) -> HttpClient<Empty<Bytes>> {
+    let options = HttpClientOptions {
+        connect_timeout: Some(CONNECT_TIMEOUT),
+        idle_connections_max: Some(0),
+        watches_addresses: true,
+        proxies,
+        ..HttpClientOptions::default()
+    };
+    HttpClient::new(client_config(Vec::new()), options)
+}
+
+async fn open_with(
+    http: &HttpClient<Empty<Bytes>>,
+    url: &Url,
+) -> Result<WebSocket, WebSocketError> {
+    let request = Request::get(url.as_str())
+        .header(USER_AGENT, AGENT)
+        .header(CONNECTION, "Upgrade")
+        .header(UPGRADE, PROTOCOL)
+        .header(SEC_WEBSOCKET_VERSION, "13")
+        .header(SEC_WEBSOCKET_KEY, generate_key())
+        .body(Empty::new())
+        .map_err(|error| WebSocketError::Handshake(error.into()))?;
+    let response = http.send(request).await?;
+    // `Sec-WebSocket-Accept` is not checked, as it proves nothing that the caller's own handshake does not.
+    match response.status() {
+        StatusCode::SWITCHING_PROTOCOLS => {}
+        StatusCode::UPGRADE_REQUIRED => return Err(WebSocketError::NotUpgraded),
+        status => return Err(WebSocketError::Status(status)),
+    }
+    let connection = upgrade::on(response)
+        .await
+        .map_err(|error| WebSocketError::Handshake(error.into()))?;
+    Ok(WebSocket::new(connection, Role::Client).await)
+}
+
+const PROTOCOL: &str = "websocket";
+/// The size of the buffer for each direction, and of the longest message that is accepted.
+const BUFFER_LEN: usize = 64 << 10;
+/// A reader sees only whole messages, and takes a long pause between two of them for a dead link.
+const MESSAGE_LEN_MAX: usize = 16 << 10;
+/// So short that an attempt with the proxy and one without it fit into one dial.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(2500);
