@@ -200,7 +200,10 @@ fn columns(screen: TerminalSize, peers: &[&PeerView]) -> Vec<Column> {
         Column::right("RECEIVED", cells(|peer| bytes(peer.received_bytes))),
         Column::right("RTT", cells(round_trip)),
         Column::left("WRITES", cells(writes)),
-        Column::left("ADDRESS", cells(|peer| or_dash(peer.address.as_ref()))),
+        Column::left(
+            "ADDRESS",
+            cells(|peer| or_dash(peer.url.as_ref().or(peer.address.as_ref()))),
+        ),
     ]);
     columns
 }
@@ -261,7 +264,7 @@ fn note_cell(peer: &PeerView) -> String {
     notes.extend(problem_notes(peer));
     if peer.not_dialed {
         notes.push("dialed only when needed".to_owned());
-    } else if peer.route != Some(PeerRoute::Direct) {
+    } else if peer.route != Some(PeerRoute::Direct) || peer.url.is_some() {
         notes.extend(peer.route_text());
     }
     notes.join("; ")

@@ -495,6 +495,9 @@ pub struct PeerView {
     /// How this node reaches the peer; absent if the peer is offline as far as this node knows.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub route: Option<PeerRoute>,
+    /// The public URL, of the peer or of this node, through which a connection without a relay runs; absent for TCP.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub url: Option<String>,
     /// The id of the peer's relay, or of a member that is connected to the peer while this node cannot reach it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub via: Option<String>,
@@ -574,6 +577,9 @@ pub struct PeerView {
 
 impl PeerView {
     pub fn route_text(&self) -> Option<String> {
+        if let Some((scheme, _)) = self.url.as_ref().and_then(|url| url.split_once(':')) {
+            return Some(format!("over {scheme}"));
+        }
         let via = self.via_name.as_deref().unwrap_or("a member");
         Some(match self.route? {
             PeerRoute::Direct => "direct".to_owned(),

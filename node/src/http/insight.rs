@@ -30,6 +30,7 @@ use crate::service::caches::{browse, lifetime};
 use crate::service::state::probes::ProbeFreshness;
 use crate::service::status::about;
 use crate::service::status::diagnosis::{diagnose, find_unreplicated, is_outsider};
+use crate::service::status::public_url::check_public_url;
 use crate::sys::clock::unix_now;
 use crate::sys::task::blocking;
 
@@ -60,7 +61,7 @@ async fn install_advice(server: AppState, request: Request) -> ApiResult<String>
 struct InsightQuery {
     /// Whether a diagnosis skips the search for paths of the closure that only this machine has.
     brief: bool,
-    /// Whether `about` probes the clocks and the bucket now, rather than reuse a recent result.
+    /// Whether `about` probes the clocks and the bucket now, rather than reuse a recent result, and the public URL.
     clock: bool,
     /// Whether `about` writes its commands for the node's machine. The command line adapts them to its own shell.
     shell: bool,
@@ -85,7 +86,13 @@ async fn about(
         view.needs_token = view.public && !server.is_open(view.name.as_str(), &head.headers);
     }
     let is_local = matches!(client_location(&head), ClientLocation::Local);
-    if query.shell && (about.admin || (is_local && !is_exposed(&head.headers))) {
+    let is_operator = about.admin || (is_local && !is_exposed(&head.headers));
+    if query.clock && is_operator {
+        let problem = check_public_url(&server.services).await;
+        about.problems.extend(problem);
+        about.problems.sort_by_key(|problem| problem.severity);
+    }
+    if query.shell && is_operator {
         about::add_shell(&mut about, &server.local);
     }
     about

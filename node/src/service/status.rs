@@ -8,5 +8,6 @@ pub(crate) mod key_trust;
 pub(crate) mod metrics;
 pub(crate) mod overview;
 pub(crate) mod peers;
+pub(crate) mod public_url;
 pub(crate) mod stalls;
 pub(crate) mod usage;

@@ -16,6 +16,7 @@ const caches = (patterns) => (patterns.includes("*") ? "all" : patterns.join(", 
 
 /** @param {Peer} peer */
 function route(peer) {
+  if (peer.url) return `over ${peer.url}`;
   if (peer.route === "relayed") return `through ${peer.via_name}`;
   if (peer.route === "out_of_reach") return `out of reach, seen by ${peer.via_name}`;
   const [, , host, , port] = peer.address?.split("/") ?? [];

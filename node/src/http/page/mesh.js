@@ -21,6 +21,7 @@ const RATE_WINDOW_MS = 5000;
 /** In the order of their boxes. @type {Record<string, string>} */
 const ROUTES = {
   direct: "direct",
+  web: "over https",
   relayed: "through",
   out_of_reach: "out of reach, seen by",
   banned: "banned",
@@ -89,7 +90,7 @@ function rateMeter() {
 }
 
 /** @param {Peer} peer */
-const routeOf = (peer) => peer.route ?? (peer.not_dialed ? "not_dialed" : peer.state);
+const routeOf = (peer) => (peer.url ? "web" : peer.route ?? (peer.not_dialed ? "not_dialed" : peer.state));
 
 /** @param {Member[]} members @returns {Branch[]} */
 function branches(members) {

@@ -101,6 +101,7 @@ interface Peer {
   state: string;
   reason?: string;
   route?: "direct" | "relayed" | "out_of_reach";
+  url?: string;
   via?: string;
   via_name?: string;
   needs_upgrade?: boolean;

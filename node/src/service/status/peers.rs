@@ -9,8 +9,9 @@ use attic_p2p::membership::certificate::Certificate;
 use attic_p2p::membership::hello::AdmissionRefusal;
 use attic_p2p::membership::scopes::CachePattern;
 use attic_p2p::membership::time::UnixTime;
-use attic_p2p::network::{PeerBan, PeerInfo};
+use attic_p2p::network::{PeerBan, PeerInfo, is_web, web_url};
 use attic_p2p::record::CopyPolicy;
+use url::Url;
 
 use crate::api::cluster::{PeerRoute, PeerState, PeerView, Role};
 use crate::cluster::context::ClusterContext;
@@ -114,6 +115,9 @@ fn peer_view(cluster: &Cluster, node: NodeId, facts: &KnownPeerFacts, started_at
         address: address.or_else(|| Some(cluster.member.addresses.address_of(&node)?.to_string())),
         direction: peer.map(|peer| peer.direction),
         route,
+        url: peer
+            .and_then(|peer| url_in_use(&cluster.context, peer))
+            .map(String::from),
         via: via.map(|via| via.to_string()),
         via_name: via.map(|via| cluster.member.name_of(via)),
         needs_upgrade: member.is_some()
@@ -201,6 +205,12 @@ fn peer_route(
         }
         (None, _) => (None, None),
     }
+}
+
+/// Returns the public URL through which the connection runs: the peer's if this node has dialed, and else its own.
+fn url_in_use(context: &ClusterContext, peer: &PeerInfo) -> Option<Url> {
+    let address = peer.addresses.first().filter(|address| is_web(address))?;
+    web_url(address).or_else(|| context.local.config.http.public_url.clone())
 }
 
 /// Explains why a member is disconnected, if the cause is a refusal or an expired certificate on either side.
