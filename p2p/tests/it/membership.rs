@@ -888,3 +888,17 @@ fn garbage_and_newer_versions_get_a_reply() {
         assert!(!response.admit);
     }
 }
+
+#[test]
+fn through_a_public_url_an_old_open_ticket_admits_only_those_that_have_joined_with_it() {
+    let member = SharedNode::member(MEMBER);
+    let gate = MemberGate::new(member.clone());
+    let hello = MemberGate::new(with_open_ticket(NEWCOMER)).hello(node(MEMBER));
+    let reply = gate.refusal_on_web(node(NEWCOMER), &hello).unwrap();
+    let refused = HelloReply::Refused(AdmissionRefusal::TicketNotForWeb);
+    assert_eq!(HelloReply::decode(&reply), Ok(refused));
+
+    let ticket = invite_key().id();
+    member.lock().view.tickets.insert(node(NEWCOMER), ticket);
+    assert_eq!(gate.refusal_on_web(node(NEWCOMER), &hello), None);
+}

@@ -16,6 +16,8 @@ use testnet::tools;
 
 use crate::docs::example;
 
+mod members;
+
 struct HttpsFixture {
     url: &'static str,
     proxy: Option<ServerProcess>,
