@@ -26,7 +26,7 @@ async fn connect(server: AppState, request: Request) -> Response {
         Some(cluster) if is_open => cluster.context.network.clone(),
         _ => return Failure::new(ErrorKind::NotFound, "no such route").into_response(),
     };
-    let Some(headers) = accept_headers(request.headers()) else {
+    let Some(headers) = accept_headers(&request) else {
         let message = "this route takes only WebSockets\n";
         return (StatusCode::UPGRADE_REQUIRED, message).into_response();
     };

@@ -10,11 +10,11 @@ use bytes::{Buf, Bytes};
 use futures::{AsyncRead, AsyncWrite, SinkExt, StreamExt};
 use http_body_util::Empty;
 use hyper::header::{
-    CONNECTION, HeaderMap, HeaderName, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY,
-    SEC_WEBSOCKET_VERSION, UPGRADE, USER_AGENT,
+    CONNECTION, HeaderName, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_VERSION,
+    UPGRADE, USER_AGENT,
 };
 use hyper::upgrade::{self, Upgraded};
-use hyper::{Request, StatusCode};
+use hyper::{Request, StatusCode, Version};
 use hyper_util::rt::TokioIo;
 use thiserror::Error;
 use tokio_tungstenite::WebSocketStream;
@@ -105,13 +105,15 @@ fn to_io_error(error: FramingError) -> io::Error {
     }
 }
 
-/// The headers of the response that accepts a WebSocket. `None` if the request's headers do not open one.
-pub(crate) fn accept_headers(request: &HeaderMap) -> Option<[(HeaderName, String); 3]> {
-    let protocol = request.get(UPGRADE)?.as_bytes();
-    if !protocol.eq_ignore_ascii_case(PROTOCOL.as_bytes()) {
+/// The headers of the response that accepts a WebSocket. `None` if the request does not open one.
+pub(crate) fn accept_headers<B>(request: &Request<B>) -> Option<[(HeaderName, String); 3]> {
+    let protocol = request.headers().get(UPGRADE)?.as_bytes();
+    // nginx may pass the headers with HTTP/1.0, in which hyper upgrades no connection.
+    if request.version() != Version::HTTP_11 || !protocol.eq_ignore_ascii_case(PROTOCOL.as_bytes())
+    {
         return None;
     }
-    let key = request.get(SEC_WEBSOCKET_KEY)?.as_bytes();
+    let key = request.headers().get(SEC_WEBSOCKET_KEY)?.as_bytes();
     Some([
         (CONNECTION, "upgrade".to_owned()),
         (UPGRADE, PROTOCOL.to_owned()),

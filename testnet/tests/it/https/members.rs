@@ -18,7 +18,7 @@ impl HttpsFixture {
         HttpsFixture::new("https://localhost:7747", &format!("{https}\n{mesh}"))
     }
 
-    fn with_nginx_below_a_path(headers: &str) -> HttpsFixture {
+    fn with_nginx_below_a_path(version: &str, headers: &str) -> HttpsFixture {
         let url = "https://localhost/nix";
         let config = format!("[http]\npublic-url = '{url}'\n{NO_TCP}");
         let server = format!(
@@ -28,7 +28,7 @@ impl HttpsFixture {
                 ssl_certificate_key /etc/ssl/cache.example.org/key.pem;
                 location /nix/ {{
                     proxy_pass http://127.0.0.1:7745/;
-                    proxy_http_version 1.1;
+                    proxy_http_version {version};
                     proxy_set_header Host $host;
                     {headers}
                 }}
@@ -106,7 +106,7 @@ fn a_member_joins_and_exchanges_paths_over_the_servers_own_tls() {
 
 #[test]
 fn members_behind_nginx_below_a_path_reach_each_other_through_the_server() {
-    let site = HttpsFixture::with_nginx_below_a_path(WEBSOCKET_HEADERS);
+    let site = HttpsFixture::with_nginx_below_a_path("1.1", WEBSOCKET_HEADERS);
     let first = site.join_laptop(&[]);
     let second = site.join_laptop(&["--open"]);
     let route = wait_for_peer(&first, &second).route;
@@ -138,7 +138,7 @@ fn a_web_proxy_that_is_out_of_reach_is_bypassed() {
 
 #[test]
 fn a_failed_join_and_doctor_name_the_headers_that_nginx_drops() {
-    let site = HttpsFixture::with_nginx_below_a_path("");
+    let site = HttpsFixture::with_nginx_below_a_path("1.1", "");
     let laptop = site.start_laptop("");
     laptop
         .run(&["join", &site.invite(&[])])
@@ -148,6 +148,13 @@ fn a_failed_join_and_doctor_name_the_headers_that_nginx_drops() {
     site.node
         .run(&["doctor"])
         .prints("proxy_set_header Upgrade");
+}
+
+#[test]
+fn doctor_names_the_http_version_that_nginx_needs() {
+    let site = HttpsFixture::with_nginx_below_a_path("1.0", WEBSOCKET_HEADERS);
+    site.invite(&[]);
+    site.node.run(&["doctor"]).prints("proxy_http_version 1.1");
 }
 
 #[test]
