@@ -267,11 +267,14 @@ pub(crate) fn ticket_addresses(
     all
 }
 
-/// Returns the web address of another member, of a connected one if possible.
-pub(crate) fn member_web_address(
+/// Returns this node's web address, or else that of another member, of a connected one if possible.
+pub(crate) fn best_web_address(
     context: &ClusterContext,
     book: &AddressBook,
 ) -> Option<(NodeId, Multiaddr)> {
+    if let Some(own) = own_web_address(&context.local.config) {
+        return Some((context.me, own));
+    }
     let mut all = Vec::new();
     for (node, known) in book.peers.lock().iter() {
         all.extend(known.web.clone().map(|address| (*node, address)));

@@ -15,7 +15,7 @@ use crate::api::admins::{BackupText, RestoreReply};
 use crate::api::failure::Failure;
 use crate::cluster::log_writer::HasLogWriter;
 use crate::cluster::membership::members::{now, open_ticket};
-use crate::cluster::network::addresses::ticket_addresses;
+use crate::cluster::network::addresses::{best_web_address, ticket_addresses};
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::service::members::admins::{all_rights, announce, require_admin, wait_until};
@@ -25,6 +25,9 @@ use crate::service::status::overview::is_shut_out;
 
 pub(crate) fn backup(cluster: &Cluster) -> Result<BackupText, Failure> {
     let mut known = ticket_addresses(&cluster.context, &cluster.member.addresses);
+    if let Some(web) = best_web_address(&cluster.context, &cluster.member.addresses) {
+        known.insert(0, web);
+    }
     known.extend(cluster.member.addresses.all());
     let mut addresses: Vec<NodeAddress> = Vec::new();
     for (node, address) in known {

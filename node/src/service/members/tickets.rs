@@ -20,11 +20,10 @@ use crate::api::failure::Failure;
 use crate::cluster::context::ClusterContext;
 use crate::cluster::membership::members::now;
 use crate::cluster::network::addresses::{
-    AddressScope, member_web_address, own_addresses, ticket_addresses,
+    AddressScope, best_web_address, own_addresses, ticket_addresses,
 };
 use crate::cluster::network::query::SecretText;
 use crate::cluster::network::request::RedeemTicket;
-use crate::cluster::network::web::own_web_address;
 use crate::service::errors::ticket_failure;
 use crate::service::members::admins::{parse_scopes, public_names, require_admin, wait_until};
 use crate::service::members::first_sync;
@@ -77,14 +76,11 @@ pub(crate) async fn invite(
         // This address does not come first, because the name may belong to a proxy on another machine.
         addresses.insert(addresses.len().min(1), (cluster.context.me, named));
     }
-    let web = match (own_web_address(&services.local.config), request.uses) {
-        (Some(own), _) => Some((cluster.context.me, own)),
-        (None, None) => member_web_address(&cluster.context, &cluster.member.addresses),
-        (None, Some(_)) => None,
-    };
     // A web address works from any network, so it always has a place.
-    if let Some(web) = web {
-        addresses.insert(addresses.len().min(Ticket::ADDRESSES_MAX - 1), web);
+    if let Some((node, web)) = best_web_address(&cluster.context, &cluster.member.addresses)
+        && (request.uses.is_none() || node == cluster.context.me)
+    {
+        addresses.insert(addresses.len().min(Ticket::ADDRESSES_MAX - 1), (node, web));
     }
     let addresses: Vec<NodeAddress> = addresses
         .iter()

@@ -130,6 +130,17 @@ fn a_member_remembers_the_url_across_restarts() {
 }
 
 #[test]
+fn a_backup_is_restored_through_the_url() {
+    let site = HttpsFixture::with_own_tls(NO_TCP);
+    site.invite(&[]);
+    let backup = site.dir.path().join("backup");
+    let backup = backup.to_str().unwrap();
+    site.node.run_ok(&["cluster", "backup", backup]);
+    let laptop = site.start_laptop("");
+    laptop.run_ok(&["cluster", "restore", backup]);
+}
+
+#[test]
 fn a_web_proxy_that_is_out_of_reach_is_bypassed() {
     let site = HttpsFixture::with_own_tls(NO_TCP);
     let laptop = site.start_laptop("[pull-through]\nproxy = 'http://127.0.0.1:1'\n");
