@@ -517,8 +517,7 @@ const CAP_HINT: &str =
     "raise store.size-cap, or remove pins or paths; pushes under way hold space as well";
 const TOKEN_HINT: &str = "on the node's machine, use sudo or name its data directory with --data-dir; \
                           elsewhere, or through a proxy, pass a token with --token-file or ATTIC_NODE_TOKEN";
-const REACH_HINT: &str =
-    "check that a node of the cluster is up and its port (mesh.listen) is reachable from here";
+const REACH_HINT: &str = "check that a node of the cluster is up, and that its port (mesh.listen) or URL (http.public-url) is reachable from here";
 const LOCAL_NETWORK_HINT: &str = "if that machine is on, macOS may block the node: allow attic-node in \
     System Settings > Privacy & Security > Local Network";
 const BUCKET_HINT: &str =

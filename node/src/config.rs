@@ -85,7 +85,7 @@ impl Config {
         self.http.guest_socket.is_some()
     }
 
-    /// The proxies for requests to servers other than the bucket and members.
+    /// The proxies for requests to servers other than the bucket, and for members' public URLs.
     pub fn proxies(&self) -> ProxySettings {
         self.pull_through.proxies.clone()
     }

@@ -86,13 +86,13 @@ fn print_created(ui: &Ui, request: &InviteRequest) {
 async fn explain_reachability(ui: &Ui, client: &Client, request: &InviteRequest, ticket: &str) {
     let public = ticket_public_addresses(ticket);
     if request.uses.is_some() {
-        return show_port(ui, client).await;
+        show_port(ui, client).await;
     }
-    if public.is_empty() {
-        ui.note("The ticket names no public address. To join from home or hosted CI, first add a member that has one, then print a new ticket");
-    } else {
+    if !public.is_empty() {
         let list = public.join(" or ");
         ui.note(format_args!("From other networks, machines join at {list}"));
+    } else if request.uses.is_none() {
+        ui.note("The ticket names no public address. To join from home or hosted CI, set `http.public-url` on a member that has an https address, then print a new ticket");
     }
 }
 

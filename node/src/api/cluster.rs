@@ -32,7 +32,7 @@
 use std::fmt::{Debug, Formatter, Result as FmtResult};
 
 use attic_p2p::membership::ticket::Ticket;
-use attic_p2p::network::is_public;
+use attic_p2p::network::{is_public, web_url};
 use attic_store::{CacheName, StorePath};
 use serde::{Deserialize, Serialize};
 
@@ -130,14 +130,16 @@ pub fn ticket_cluster(text: &str) -> Result<ClusterId, String> {
     cluster.map_err(|error| error.to_string())
 }
 
-/// The addresses in a ticket that are outside private networks. Empty for a text that is no ticket.
+/// The addresses in a ticket that are outside private networks, a web address as its URL. Empty for a text that is no
+/// ticket.
 pub fn ticket_public_addresses(text: &str) -> Vec<String> {
     let ticket = text.trim().parse::<Ticket>();
     ticket
         .iter()
         .flat_map(Ticket::addresses)
-        .map(|address| address.multiaddr().to_owned())
-        .filter(|address| address.parse().is_ok_and(|address| is_public(&address)))
+        .filter_map(|address| address.multiaddr().parse().ok())
+        .filter(is_public)
+        .map(|address| web_url(&address).map_or_else(|| address.to_string(), String::from))
         .collect()
 }
 

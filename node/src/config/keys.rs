@@ -80,8 +80,9 @@ sections! {
         /// host of public-url are always allowed; any other name is answered 421, so that a web
         /// page cannot reach the node through a name it controls.
         allowed_hosts: Vec<String> = EmptyList => list(value::host_name);
-        /// URL at which clients reach this node, as named by `use --print` and to attic's client;
-        /// tickets name its host. Unset means the URL of the client's request.
+        /// URL at which clients reach this node, as named by `use --print` and to attic's client.
+        /// Members connect there too, over WebSocket, and tickets name it. Unset means the URL of the
+        /// client's request, and that members connect only to mesh.listen.
         public_url: Option<Url> = Unset("https://cache.example.org") => optional(value::public_url);
         /// PEM or DER file with a certificate and its chain; read again when it changes. Unset means no
         /// https.
@@ -295,8 +296,8 @@ sections! {
         /// Whether a path that members have may come from the external cache that has signed it, if
         /// that is faster and the system's nix.conf names it. False spares a metered line.
         public_caches: bool = Text("true") => one(value::switch);
-        /// HTTP proxy for upstreams, other external caches, OpenID Connect and `import`, or "off".
-        /// Unset means https_proxy, http_proxy or all_proxy of the environment.
+        /// HTTP proxy for upstreams, other external caches, members' public URLs, OpenID Connect and
+        /// `import`, or "off". Unset means https_proxy, http_proxy or all_proxy of the environment.
         proxy: Option<String> = Unset("http://proxy.example.org:3128") => optional(value::proxy);
         /// Hosts, domains and networks that are reached without that proxy, besides those in the
         /// variable no_proxy.

@@ -272,9 +272,9 @@ const NEEDS_PUBLIC_MEMBER: &str = "From another network, use a ticket that was p
     with a public address had joined";
 const NEEDS_OPEN_PORT: &str = "The ticket names a public address. Check that this machine is online, \
     and that no firewall blocks its TCP port, by default 7746";
-const NEEDS_WEBSOCKETS: &str = "The ticket names a URL. Check that this node can open it, with `https_proxy` \
-    set if the network has a proxy, and run `sudo attic-node doctor` on the member that has this URL";
-const BY_PUBLIC_URL: &str = "Where only https gets through, set `http.public-url` on a member, and print a new \
-    ticket there";
+const NEEDS_WEBSOCKETS: &str = "The ticket names a URL. Check that this node can open it, with its \
+    `pull-through.proxy` set if the network has a web proxy, and run `sudo attic-node doctor` on the member that has this URL";
+const BY_PUBLIC_URL: &str = "Where only https gets through, the ticket must name a member's `http.public-url`: \
+    print it on that member, or with `--open` on any administrator";
 const BY_ENDPOINT: &str = "To use a cache without joining, set ATTIC_NODE_ENDPOINT to a member's \
     URL, and ATTIC_NODE_TOKEN to a token from `sudo attic-node token create`";

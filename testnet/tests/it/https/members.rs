@@ -120,6 +120,15 @@ fn members_behind_nginx_below_a_path_reach_each_other_through_the_server() {
 }
 
 #[test]
+fn invite_names_the_url() {
+    let site = HttpsFixture::with_own_tls(NO_TCP);
+    for args in [&["invite"][..], &["invite", "--open"]] {
+        let invited = site.node.run_ok(args);
+        invited.prints("machines join at https://localhost:7747/");
+    }
+}
+
+#[test]
 fn a_member_remembers_the_url_across_restarts() {
     let mut site = HttpsFixture::with_own_tls(NO_TCP);
     let mut laptop = site.join_laptop(&[]);
