@@ -1,12 +1,14 @@
 //! Members that reach a server only through its public URL.
 
 use std::fs;
+use std::net::Ipv4Addr;
 
 use attic_node_core::api::cluster::PeerRoute;
 use attic_node_core::api::{PeerState, PeerView};
 use testnet::nix::random_path;
 use testnet::node::{ISOLATED, TestNode};
 use testnet::program::{soon, until};
+use testnet::tinyproxy::TinyproxyServer;
 
 use crate::docs::example;
 use crate::https::HttpsFixture;
@@ -147,6 +149,22 @@ fn a_backup_is_restored_through_the_url() {
     site.node.run_ok(&["cluster", "backup", backup]);
     let laptop = site.start_laptop("");
     laptop.run_ok(&["cluster", "restore", backup]);
+}
+
+#[test]
+fn a_member_joins_through_a_web_proxy_and_outlasts_it() {
+    let site = HttpsFixture::with_own_tls(NO_TCP);
+    let host = site.node.netns();
+    let proxy = host.enter(|| TinyproxyServer::start(Ipv4Addr::LOCALHOST.into()));
+    let laptop = site.start_laptop(&format!("[pull-through]\nproxy = '{}'\n", proxy.url()));
+    laptop.run_ok(&["join", &site.invite(&[])]);
+    assert_path_travels(&site.node, &laptop, "through-web-proxy");
+    let log = proxy.log();
+    assert!(log.contains("CONNECT localhost:7747"), "{log}");
+    assert!(log.contains("Established connection"), "{log}");
+
+    drop(proxy);
+    assert_path_travels(&site.node, &laptop, "after-web-proxy");
 }
 
 #[test]
