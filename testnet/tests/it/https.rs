@@ -7,6 +7,7 @@ use attic_p2p::membership::ticket::Ticket;
 use tempfile::TempDir;
 use testnet::attic::{AtticClient, AtticError};
 use testnet::cluster::SwitchedNetwork;
+use testnet::netns::NetnsHandle;
 use testnet::nix::NixClient;
 use testnet::node::{ISOLATED, PUBLIC_MAIN, TestNode};
 use testnet::program::{self, ProgramOutcome, ServerProcess, until};
@@ -18,27 +19,34 @@ use crate::docs::example;
 
 mod members;
 
-struct HttpsFixture {
+pub(crate) struct HttpsFixture {
     url: &'static str,
     proxy: Option<ServerProcess>,
-    node: TestNode,
-    dir: TempDir,
-    _network: SwitchedNetwork,
+    pub(crate) node: TestNode,
+    pub(crate) dir: TempDir,
+    _network: Option<SwitchedNetwork>,
 }
 
 impl HttpsFixture {
     fn new(url: &'static str, config: &str) -> HttpsFixture {
         let mut network = SwitchedNetwork::new();
-        let dir = temp_dir();
         let host = network.add_host();
+        let netns = network.netns(host);
+        HttpsFixture {
+            _network: Some(network),
+            ..HttpsFixture::on_host(netns, url, config)
+        }
+    }
+
+    pub(crate) fn on_host(netns: NetnsHandle, url: &'static str, config: &str) -> HttpsFixture {
+        let dir = temp_dir();
         certify(&dir);
-        let node = TestNode::on_host(network.netns(host), &localised(config, &dir), &[]);
         HttpsFixture {
             url,
             proxy: None,
-            node,
+            node: TestNode::on_host(netns, &localised(config, &dir, url), &[]),
             dir,
-            _network: network,
+            _network: None,
         }
     }
 
@@ -50,11 +58,7 @@ impl HttpsFixture {
     }
 
     fn behind_nginx() -> HttpsFixture {
-        let site = HttpsFixture::new(
-            "https://localhost",
-            &example("guides/configuration.md", "Behind a proxy"),
-        );
-        site.start_nginx(&example("guides/configuration.md", "nginx"))
+        HttpsFixture::new("https://localhost", &public_url_config()).start_manuals_nginx()
     }
 
     fn below_a_path() -> HttpsFixture {
@@ -62,7 +66,7 @@ impl HttpsFixture {
     }
 
     fn below_a_path_at(url: &'static str) -> HttpsFixture {
-        let server = example("guides/configuration.md", "nginx")
+        let server = example("operations/members.md", "nginx")
             .replace("listen 443", "listen 80; listen 443")
             .replace("location / ", "location /nix/ ")
             .replace(":7745;", ":7745/;");
@@ -70,15 +74,19 @@ impl HttpsFixture {
     }
 
     fn behind_caddy() -> HttpsFixture {
-        let site = HttpsFixture::new(
-            "https://localhost",
-            &example("guides/configuration.md", "Behind a proxy"),
-        );
+        HttpsFixture::new("https://localhost", &public_url_config()).start_manuals_caddy()
+    }
+
+    pub(crate) fn start_manuals_nginx(self) -> HttpsFixture {
+        self.start_nginx(&example("operations/members.md", "nginx"))
+    }
+
+    pub(crate) fn start_manuals_caddy(self) -> HttpsFixture {
         let config = format!(
             "{{\nskip_install_trust\n}}\n{}",
-            example("guides/configuration.md", "Caddy")
+            example("operations/members.md", "Caddy")
         );
-        site.start_proxy(
+        self.start_proxy(
             &config,
             "exec caddy run --adapter caddyfile --config proxy.conf",
         )
@@ -92,14 +100,14 @@ impl HttpsFixture {
     }
 
     fn start_proxy(mut self, config: &str, script: &str) -> HttpsFixture {
-        let config = localised(config, &self.dir);
+        let config = localised(config, &self.dir, self.url);
         fs::write(self.dir.path().join("proxy.conf"), config).unwrap();
         let log = self.dir.path().join("proxy.log");
         self.proxy = Some(ServerProcess::start(&mut self.shell(script), &log));
         self
     }
 
-    fn shell(&self, script: &str) -> Command {
+    pub(crate) fn shell(&self, script: &str) -> Command {
         let mut command = self.node.netns().command("sh");
         command
             .args(["-ec", script])
@@ -179,19 +187,25 @@ impl HttpsFixture {
     }
 }
 
-fn localised(example: &str, dir: &TempDir) -> String {
-    example
-        .replace("/etc/ssl/cache.example.org", dir.path().to_str().unwrap())
-        .replace("cache.example.org", "localhost")
+pub(crate) fn public_url_config() -> String {
+    example("operations/members.md", "Several sites")
 }
 
-/// Makes a new authority, and its certificate for localhost.
+fn localised(example: &str, dir: &TempDir, url: &str) -> String {
+    let host = url.split([':', '/']).nth(3).unwrap();
+    example
+        .replace("/etc/ssl/cache.example.org", dir.path().to_str().unwrap())
+        .replace("cache.example.org", host)
+}
+
+/// Makes a new authority, and its certificate for localhost and the manual's host name.
 fn certify(dir: &TempDir) {
     let new = "openssl req -x509 -nodes -newkey ec -pkeyopt ec_paramgen_curve:P-256";
     let script = format!(
         "{new} -subj /CN=authority -keyout ca.key -out ca.pem
         {new} -subj /CN=localhost -keyout key.pem -out cert.pem -CA ca.pem -CAkey ca.key \
-          -addext subjectAltName=DNS:localhost -addext basicConstraints=CA:FALSE"
+          -addext subjectAltName=DNS:localhost,DNS:cache.example.org \
+          -addext basicConstraints=CA:FALSE"
     );
     program::run(Command::new("sh").args(["-ec", &script]).current_dir(dir)).succeeds();
 }
@@ -371,6 +385,7 @@ fn upstreams_buckets_and_imports_accept_a_trusted_self_signed_certificate() {
     let https = localised(
         &example("guides/configuration.md", "In the node"),
         &site.dir,
+        site.url,
     );
     site.node.configure(&format!("{https}\n{PUBLIC_MAIN}"));
     site.node.crash_and_restart();
