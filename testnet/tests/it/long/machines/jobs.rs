@@ -9,7 +9,7 @@ use testnet::tools;
 
 use super::ci::run_action;
 use super::{BY_SUDO, MachineLab, PROVEN, build, derivation, package, printed, wait_for_output};
-use crate::docs::example;
+use crate::docs::{MarkdownPage, example, repository};
 
 /// A node of the office, and a machine for jobs.
 struct CiRunnerFixture {
@@ -684,4 +684,45 @@ fn a_job_that_pushes_nothing_uses_the_caches_that_it_may_read() {
         .prints("cannot read \"pr\"")
         .prints("Nix uses \"main\"");
     site.runner.root_ok("grep -q /main /etc/nix/nix.conf");
+}
+
+#[test]
+fn a_laptop_enters_the_shell_that_a_job_has_pinned_without_a_network() {
+    let mut site = CiRunnerFixture::new();
+    let page = MarkdownPage::read(&repository("docs/guides/ci.md"));
+    let block = |words: &str| page.blocks("sh").find(|block| block.contains(words));
+    let flakes = "export NIX_CONFIG='experimental-features = nix-command flakes'";
+
+    let linter = derivation(
+        "linter",
+        "/bin/mkdir $out; echo echo no findings > $out/lint; /bin/chmod +x $out/lint",
+    );
+    let system = format!("{}-linux", std::env::consts::ARCH);
+    let flake = format!(
+        r#"{{ outputs = _: {{ devShells.{system}.default = derivation {{
+            name = "app"; system = "{system}"; builder = "/bin/bash"; outputs = [ "out" ];
+            PATH = "${{{linter}}}:/usr/bin"; }}; }}; }}"#
+    );
+    let rights = ["--pull", "main", "--push", "main", "--pin", "main"];
+    site.token = site.office.issue_token("release", &rights);
+    let pin = block("print-dev-env").unwrap();
+    let job = format!("{flakes}; mkdir app; cd app; echo '{flake}' > flake.nix\n{pin}");
+    site.step(1, &job).succeeds();
+
+    let host = site.lab.network.size();
+    let laptop = site.lab.machine();
+    laptop.root_ok(&format!("attic-node install {}", site.ticket));
+    until("the pin to spread", || {
+        let curl = "curl -fsS http://127.0.0.1:7745/main/pins/shell";
+        laptop.root(curl).status.success()
+    });
+    laptop.root_ok(block("dev-shell.timer").unwrap());
+    laptop.root_ok("systemctl is-active dev-shell.timer");
+
+    site.lab.network.cut(host);
+    laptop.root_ok("systemctl stop attic-node; nix-collect-garbage");
+    let mut spans = page.prose.split('`');
+    let enter = spans.find(|span| span.starts_with("nix develop")).unwrap();
+    let entered = laptop.user(&format!("{flakes}; {enter} --command lint"));
+    assert_eq!(printed(entered), "no findings");
 }
