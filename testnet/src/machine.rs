@@ -26,22 +26,35 @@ impl DebianContainer {
     /// Boots a new machine with the Nix under test. It sees the host's directory `shared` as `/mnt`,
     /// and has no name server.
     pub fn boot(network: &mut SwitchedNetwork, shared: &Path) -> DebianContainer {
-        let machine = DebianContainer::boot_with_debians_nix(network, shared);
-        if let Ok(version) = env::var("ATTIC_NODE_TEST_NIX")
-            && version != "system"
-        {
-            machine.use_nix(&version);
-        }
-        machine
+        DebianContainer::boot_with_debians_nix(network, shared).with_nix_under_test()
+    }
+
+    /// Like [`DebianContainer::boot`], on a host of any network.
+    pub fn boot_on(netns: NetnsHandle, shared: &Path) -> DebianContainer {
+        let name = netns.namespace().expect("a host").name().to_owned();
+        DebianContainer::new(name, netns, shared).with_nix_under_test()
     }
 
     /// Like [`DebianContainer::boot`], with the Nix of the image.
     pub fn boot_with_debians_nix(network: &mut SwitchedNetwork, shared: &Path) -> DebianContainer {
+        let host = network.add_host();
+        let name = format!("m{}-{host}", std::process::id());
+        DebianContainer::new(name, network.netns(host), shared)
+    }
+
+    fn with_nix_under_test(self) -> DebianContainer {
+        if let Ok(version) = env::var("ATTIC_NODE_TEST_NIX")
+            && version != "system"
+        {
+            self.use_nix(&version);
+        }
+        self
+    }
+
+    fn new(name: String, netns: NetnsHandle, shared: &Path) -> DebianContainer {
         let hint = "hint: `testnet/scripts/prepare.sh long` makes it";
         assert!(image().is_dir(), "{:?} is missing\n{hint}", image());
-        let host = network.add_host();
         let dir = temp_dir();
-        let name = format!("m{}-{host}", std::process::id());
         for part in ["changes/etc", "work", "root"] {
             fs::create_dir_all(dir.path().join(part)).expect("make a directory");
         }
@@ -50,7 +63,7 @@ impl DebianContainer {
         std::os::unix::fs::symlink(shared, dir.path().join("shared")).expect("link");
         let mut machine = DebianContainer {
             dir,
-            netns: network.netns(host),
+            netns,
             container: None,
             cgroups: cgroups(&name),
             name,

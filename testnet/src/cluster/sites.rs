@@ -104,7 +104,7 @@ impl NatNetwork {
 
     /// Adds a host, and returns the network namespace in which its programs run.
     #[track_caller]
-    pub(super) fn add_host(&mut self, site: HostSite) -> NetnsHandle {
+    pub fn add_host(&mut self, site: HostSite) -> NetnsHandle {
         let number = self.hosts.len();
         let namespace = Arc::new(NetworkNamespace::new(&format!("s{number}")));
         namespace.plug_into("eth0", &self.switch, &port(number), &site.bridge());
@@ -112,6 +112,11 @@ impl NatNetwork {
         self.hosts.push(SiteHost { namespace, site });
         self.move_host(number, site);
         netns
+    }
+
+    /// A host's address at its site. Hosts are numbered from 0.
+    pub fn address(&self, host: usize) -> Ipv4Addr {
+        self.hosts[host].site.host_address(host)
     }
 
     /// Takes a host's address away, and gives it one at `site`.

@@ -27,6 +27,7 @@ mod nixos_cache;
 mod offline;
 mod one_owner;
 mod packages;
+mod proxies;
 mod recovery;
 mod rewritten;
 mod roots;
