@@ -42,9 +42,9 @@ pub enum Benchmark {
     Nar,
     /// Narinfo hits on 16 connections, requests per second
     Narinfo,
-    /// Real Nix fetches a closure by each route, against nginx on the same link, or if relayed against
-    /// a direct link. Variables choose other cases: `ATTIC_NODE_BENCH_ROUTES` (some of
-    /// warm,cache,store,slow-cache,slow-store,far,upstream,relayed; by default all but warm),
+    /// Real Nix fetches a closure by each route, against nginx on the same link, or for relayed and https
+    /// against direct TCP. Variables choose other cases: `ATTIC_NODE_BENCH_ROUTES` (some of
+    /// warm,cache,store,slow-cache,slow-store,far,upstream,relayed,https; by default all but warm),
     /// `ATTIC_NODE_BENCH_CORPUS` (S, L1), `ATTIC_NODE_BENCH_NIX` (system, newer) and `ATTIC_NODE_BENCH_RTT_MS`
     Closure,
     /// A laptop at home fetches a closure (`ATTIC_NODE_BENCH_CORPUS`) that an external cache and a far

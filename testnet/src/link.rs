@@ -19,6 +19,8 @@ use crate::sys::temp_dir;
 
 /// The two hosts, removed when dropped. Needs root.
 pub struct TwoHostLink {
+    /// On the far host. Declared first, so that it stops before its namespace is removed.
+    reverse_proxy: Option<NginxServer>,
     network: SwitchedNetwork,
     /// Of the far host.
     pub certificate: SelfSignedCertificate,
@@ -80,11 +82,20 @@ impl TwoHostLink {
         link
     }
 
+    /// Puts nginx with TLS before the member. No node listens for peers, so that is their only route.
+    pub fn only_https(mut self) -> TwoHostLink {
+        let ip = self.far_address();
+        let nginx = self.serve_far(|| NginxServer::reverse_proxy_at(ip, &self.certificate));
+        self.reverse_proxy = Some(nginx);
+        self
+    }
+
     fn new(bytes_per_second: u64) -> TwoHostLink {
         let mut network = SwitchedNetwork::new();
         assert_eq!([network.add_host(), network.add_host()], [NEAR, FAR]);
         network.limit(FAR, Some(bytes_per_second));
         TwoHostLink {
+            reverse_proxy: None,
             certificate: SelfSignedCertificate::generate(network.address(FAR)),
             nix_conf_dir: temp_dir(),
             network,
@@ -231,6 +242,13 @@ impl TwoHostLink {
             "NIX_CONF_DIR",
             nix_conf_dir.expect("a folder named in UTF-8"),
         ));
+        let public_url = self.reverse_proxy.as_ref().map(NginxServer::url);
+        if let Some(url) = &public_url {
+            env.push(("ATTIC_NODE_MESH_LISTEN", "off"));
+            if host == FAR {
+                env.push(("ATTIC_NODE_HTTP_PUBLIC_URL", url.as_str()));
+            }
+        }
         TestNode::on_host(self.network.netns(host), &config, &env)
     }
 }

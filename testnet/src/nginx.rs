@@ -1,4 +1,4 @@
-//! Static nginx, the benchmark baseline.
+//! nginx: static as the benchmark baseline, or as a reverse proxy for members.
 
 use std::fs;
 use std::net::{IpAddr, SocketAddr, TcpListener};
@@ -44,6 +44,20 @@ impl NginxServer {
         certificate: &SelfSignedCertificate,
     ) -> NginxServer {
         NginxServer::start(ip, root, Some(certificate), "")
+    }
+
+    /// A reverse proxy with TLS for the API of the node in this thread's network namespace.
+    #[track_caller]
+    pub fn reverse_proxy_at(ip: IpAddr, certificate: &SelfSignedCertificate) -> NginxServer {
+        let location = "location /_node/ {
+            proxy_pass http://127.0.0.1:7745;
+            proxy_http_version 1.1;
+            proxy_set_header Host $host;
+            proxy_set_header X-Forwarded-For $remote_addr;
+            proxy_set_header Upgrade $http_upgrade;
+            proxy_set_header Connection $http_connection;
+        }";
+        NginxServer::start(ip, Path::new("/nonexistent"), Some(certificate), location)
     }
 
     /// Serves `root`, with more `directives` in its server block.

@@ -1,9 +1,9 @@
 //! Measures how long real Nix takes to fetch a closure into an empty store, through a node and from nginx on the same
-//! link, in turns. A relayed link is compared with a direct one instead.
+//! link, in turns. A fetch through a relay or a reverse proxy is compared with one by direct TCP instead.
 
 use std::collections::BTreeMap;
 
-use self::case::{BenchmarkCase, FetchRoute, SLOW_MBIT};
+use self::case::{BenchmarkCase, FetchRoute, HOME_MBIT, SLOW_MBIT};
 use self::fetch::{NodeResourceUsage, TimedNixFetch};
 use self::origin::SignedCorpus;
 use super::{ResultRow, progress};
@@ -37,7 +37,7 @@ pub(super) fn closure(repeat: u32) -> Vec<ResultRow> {
 
 enum BaselineSource {
     Nginx(NginxServer),
-    /// The same nodes on a link that needs no relay.
+    /// The same nodes on a link that needs no relay or reverse proxy.
     Direct(TwoHostLink),
 }
 
@@ -63,7 +63,8 @@ fn measure(case: &BenchmarkCase, origin: &SignedCorpus, repeat: u32) -> ResultRo
         FetchRoute::Warm | FetchRoute::Cache | FetchRoute::Store => TwoHostLink::lan(),
         FetchRoute::SlowCache | FetchRoute::SlowStore => TwoHostLink::limited(SLOW_MBIT),
         FetchRoute::Far | FetchRoute::Upstream => TwoHostLink::long(200, case.round_trip),
-        FetchRoute::Relayed => TwoHostLink::through_hub(RELAYED_MBIT, case.round_trip),
+        FetchRoute::Relayed => TwoHostLink::through_hub(HOME_MBIT, case.round_trip),
+        FetchRoute::Https => TwoHostLink::long(HOME_MBIT, case.round_trip).only_https(),
     };
     let baseline = match case.route {
         FetchRoute::Warm => BaselineSource::Nginx(link.serve_locally(&origin.static_cache("none"))),
@@ -74,8 +75,9 @@ fn measure(case: &BenchmarkCase, origin: &SignedCorpus, repeat: u32) -> ResultRo
             BaselineSource::Nginx(link.serve_https(&origin.static_cache("zstd")))
         }
         FetchRoute::Relayed => {
-            BaselineSource::Direct(TwoHostLink::past_hub(RELAYED_MBIT, case.round_trip))
+            BaselineSource::Direct(TwoHostLink::past_hub(HOME_MBIT, case.round_trip))
         }
+        FetchRoute::Https => BaselineSource::Direct(TwoHostLink::long(HOME_MBIT, case.round_trip)),
     };
     let fetch = TimedNixFetch {
         nix: case.nix,
@@ -131,7 +133,7 @@ fn start_nodes(
             receiver.push(&[&origin.root]).succeeds();
             vec![receiver]
         }
-        FetchRoute::Cache | FetchRoute::SlowCache | FetchRoute::Far => {
+        FetchRoute::Cache | FetchRoute::SlowCache | FetchRoute::Far | FetchRoute::Https => {
             let member = link.member("");
             member.push(&[&origin.root]).succeeds();
             vec![
@@ -176,5 +178,3 @@ fn row(case: &BenchmarkCase, round: &RoundTimings) -> ResultRow {
         None => row,
     }
 }
-
-const RELAYED_MBIT: u64 = 50;

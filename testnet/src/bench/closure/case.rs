@@ -38,13 +38,17 @@ pub(super) enum FetchRoute {
     Upstream,
     /// In the cache of a member that it reaches only through a relay.
     Relayed,
+    /// In the cache of a member that it reaches only through nginx with TLS.
+    Https,
 }
 
 /// At this rate the link limits a fetch of the small closure, even if two cores run Nix and both nodes.
 pub(super) const SLOW_MBIT: u64 = 125;
+/// The rate of the routes that a laptop at home takes.
+pub(super) const HOME_MBIT: u64 = 50;
 
 /// Route, round trip in milliseconds, corpus, Nix, and the goal as a multiple of the baseline.
-const GOALS: [(FetchRoute, u64, &str, NixVersion, f64); 15] = [
+const GOALS: [(FetchRoute, u64, &str, NixVersion, f64); 16] = [
     (FetchRoute::Cache, 0, "S", NixVersion::Newer, 1.1),
     (FetchRoute::Cache, 0, "S", NixVersion::System, 1.2),
     (FetchRoute::Cache, 0, "L1", NixVersion::Newer, 1.3),
@@ -59,6 +63,7 @@ const GOALS: [(FetchRoute, u64, &str, NixVersion, f64); 15] = [
     (FetchRoute::Upstream, 30, "S", NixVersion::System, 0.5),
     (FetchRoute::Upstream, 100, "S", NixVersion::Newer, 0.8),
     (FetchRoute::Relayed, 30, "S", NixVersion::Newer, 1.2),
+    (FetchRoute::Https, 30, "S", NixVersion::Newer, 1.1),
     (FetchRoute::Warm, 0, "L1", NixVersion::System, 1.05),
 ];
 
@@ -102,7 +107,8 @@ impl Display for BenchmarkCase {
             FetchRoute::SlowCache => write!(f, "a member's cache, {SLOW_MBIT} Mbit/s"),
             FetchRoute::SlowStore => write!(f, "a member's /nix/store, {SLOW_MBIT} Mbit/s"),
             FetchRoute::Far => write!(f, "a member {far} ms away, 200 Mbit/s"),
-            FetchRoute::Relayed => write!(f, "a relayed member {far} ms away, 50 Mbit/s"),
+            FetchRoute::Relayed => write!(f, "a relayed member {far} ms away, {HOME_MBIT} Mbit/s"),
+            FetchRoute::Https => write!(f, "a member over https {far} ms away, {HOME_MBIT} Mbit/s"),
             FetchRoute::Upstream => write!(f, "an upstream {far} ms away, 200 Mbit/s"),
         }
     }
@@ -111,7 +117,7 @@ impl Display for BenchmarkCase {
 impl FetchRoute {
     /// What the route's time is compared with.
     pub(super) fn baseline(self) -> &'static str {
-        if self == FetchRoute::Relayed {
+        if matches!(self, FetchRoute::Relayed | FetchRoute::Https) {
             "direct"
         } else {
             "nginx"
@@ -128,10 +134,10 @@ impl FetchRoute {
                 FetchRoute::Far,
                 FetchRoute::Upstream,
                 FetchRoute::Relayed,
+                FetchRoute::Https,
             ];
         };
-        let hint =
-            "the routes are warm, cache, store, slow-cache, slow-store, far, upstream and relayed";
+        let hint = "the routes are warm, cache, store, slow-cache, slow-store, far, upstream, relayed and https";
         let parse = |name| FetchRoute::from_str(name, false).expect(hint);
         names.split(',').map(parse).collect()
     }

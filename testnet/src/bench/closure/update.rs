@@ -17,32 +17,38 @@ use crate::sys::env_number;
 enum VersionLocation {
     Cache,
     NixStore,
+    /// The cache, and the member is reachable only through nginx with TLS.
+    HttpsCache,
 }
 
 /// Each location with its name, and its goals at 20 Mbit/s for time and bytes.
-const GOALS: [(VersionLocation, &str, f64, f64); 2] = [
+const GOALS: [(VersionLocation, &str, f64, f64); 3] = [
     (VersionLocation::Cache, "cache", 0.30, 0.22),
     (VersionLocation::NixStore, "/nix/store", 0.30, 0.24),
+    (VersionLocation::HttpsCache, "cache over https", 0.30, 0.22),
 ];
 
 /// The two versions, and the link between the machine that updates and the one that has both.
-struct UpdateBenchmark {
-    old: CorpusClosure,
-    new: SignedCorpus,
+struct UpdateBenchmark<'a> {
+    old: &'a CorpusClosure,
+    new: &'a SignedCorpus,
     link: TwoHostLink,
 }
 
 /// A row for the time and one for the bytes, for each location.
 pub(in crate::bench) fn update(repeat: u32) -> Vec<ResultRow> {
     let mbit = env_number("ATTIC_NODE_BENCH_MBIT", 20);
-    let update = UpdateBenchmark {
-        old: CorpusClosure::load("U1"),
-        new: SignedCorpus::from_corpus("U2"),
-        link: TwoHostLink::long(mbit, Duration::from_millis(30)),
-    };
-    let nginx = update.link.serve_https(&update.new.static_cache("zstd"));
+    let old = &CorpusClosure::load("U1");
+    let new = &SignedCorpus::from_corpus("U2");
+    let static_cache = new.static_cache("zstd");
     let mut rows = Vec::new();
     for (location, name, time_goal, bytes_goal) in GOALS {
+        let mut link = TwoHostLink::long(mbit, Duration::from_millis(30));
+        if location == VersionLocation::HttpsCache {
+            link = link.only_https();
+        }
+        let update = UpdateBenchmark { old, new, link };
+        let nginx = update.link.serve_https(&static_cache);
         let what = format!("an update from a member's {name}, {mbit} Mbit/s");
         let mut rounds = Vec::new();
         for number in 1..=repeat {
@@ -64,7 +70,7 @@ pub(in crate::bench) fn update(repeat: u32) -> Vec<ResultRow> {
     rows
 }
 
-impl UpdateBenchmark {
+impl UpdateBenchmark<'_> {
     /// Seconds and megabytes.
     fn fetch_from_nginx(&self, url: &str) -> [f64; 2] {
         let client = self.client().substituter(url);
@@ -88,7 +94,9 @@ impl UpdateBenchmark {
         let client = client.substituter(&receiver.url("main")).trusting(&keys);
         let publish = |closure: &CorpusClosure| {
             match location {
-                VersionLocation::Cache => drop(member.push(&[&closure.root]).succeeds()),
+                VersionLocation::Cache | VersionLocation::HttpsCache => {
+                    drop(member.push(&[&closure.root]).succeeds())
+                }
                 VersionLocation::NixStore => {
                     install_signed(&far_store, &closure.root, &self.new.key)
                 }
@@ -98,7 +106,7 @@ impl UpdateBenchmark {
                 closure.all().all(is_offered)
             });
         };
-        publish(&self.old);
+        publish(self.old);
         self.fetch(&self.old.root, &client);
         // A command waits until the downloads are stored.
         receiver.run_ok(&["du"]);
