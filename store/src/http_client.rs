@@ -2,6 +2,8 @@
 //!
 //! It speaks HTTP/1.1, plain or over TLS, and optionally HTTP/2. It reuses connections, follows no redirect and repeats
 //! no request that was sent. The `proxy` module opens its TCP connections, directly or through a proxy.
+//!
+//! reqwest cannot replace it: it resolves `.` and `..` in a URL's path, which are ordinary folders in a bucket's prefix.
 
 use std::error::Error;
 use std::io;
