@@ -224,16 +224,21 @@ async fn dial_all(
     Err(JoinError::Unreachable(join_all(described).await))
 }
 
-/// Dials one address, and repeats that for up to [`RETRY_FOR`] while the member is too busy for the handshake.
+/// Dials one address, and repeats that while the member is too busy for the handshake or its proxy may be restarting.
 async fn dial(
     network: &NetworkHandle,
     address: NodeAddress,
 ) -> (NodeAddress, Result<NodeId, DialError>) {
-    let deadline = Instant::now() + RETRY_FOR;
+    let started = Instant::now();
     let mut failures = 0;
     loop {
         let outcome = dial_once(network, &address).await;
-        if !matches!(outcome, Err(DialError::TurnedAway(_))) || Instant::now() >= deadline {
+        let retry_for = match outcome {
+            Err(DialError::TurnedAway(_)) => RETRY_BUSY_FOR,
+            Err(DialError::Unreachable(_)) if public_url(&address).is_some() => RETRY_PROXY_FOR,
+            _ => Duration::ZERO,
+        };
+        if started.elapsed() >= retry_for {
             return (address, outcome);
         }
         // Nodes that were turned away together must not come back together.
@@ -300,7 +305,8 @@ const REDIAL_AFTER: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const HEAD_START: Duration = Duration::from_secs(1);
 const DIAL_TIMEOUT: Duration = Duration::from_secs(6);
-const RETRY_FOR: Duration = Duration::from_secs(30);
+const RETRY_BUSY_FOR: Duration = Duration::from_secs(30);
+const RETRY_PROXY_FOR: Duration = Duration::from_secs(4);
 const BACKOFF: Backoff = Backoff {
     first: Duration::from_millis(500),
     max: Duration::from_secs(4),

@@ -21,19 +21,25 @@ impl HttpsFixture {
     }
 
     fn with_nginx_below_a_path(version: &str, headers: &str) -> HttpsFixture {
+        HttpsFixture::with_nginx_upstream("server 127.0.0.1:7745;", version, headers)
+    }
+
+    /// `mesh_upstream` says where nginx sends the members' requests.
+    fn with_nginx_upstream(mesh_upstream: &str, version: &str, headers: &str) -> HttpsFixture {
         let url = "https://localhost/nix";
         let config = format!("[http]\npublic-url = '{url}'\n{NO_TCP}");
         let server = format!(
-            "server {{
+            "upstream mesh {{ {mesh_upstream} }}
+            server {{
                 listen 443 ssl;
                 ssl_certificate /etc/ssl/cache.example.org/cert.pem;
                 ssl_certificate_key /etc/ssl/cache.example.org/key.pem;
-                location /nix/ {{
-                    proxy_pass http://127.0.0.1:7745/;
-                    proxy_http_version {version};
-                    proxy_set_header Host $host;
-                    {headers}
-                }}
+                proxy_http_version {version};
+                proxy_next_upstream off;
+                proxy_set_header Host $host;
+                {headers}
+                location /nix/ {{ proxy_pass http://127.0.0.1:7745/; }}
+                location /nix/_node/v1/mesh {{ proxy_pass http://mesh/_node/v1/mesh; }}
             }}"
         );
         let mut site = HttpsFixture::new(url, "").start_nginx(&server);
@@ -119,6 +125,15 @@ fn members_behind_nginx_below_a_path_reach_each_other_through_the_server() {
         !report.stdout.contains("Members cannot connect"),
         "{report}"
     );
+}
+
+#[test]
+fn a_join_outlasts_a_bad_gateway() {
+    // nginx takes these in turns, so it answers the first request with status 502.
+    let upstream = "server 127.0.0.1:1 max_fails=0; server 127.0.0.1:7745;";
+    let site = HttpsFixture::with_nginx_upstream(upstream, "1.1", WEBSOCKET_HEADERS);
+    let laptop = site.join_laptop(&[]);
+    assert!(wait_for_peer(&laptop, &site.node).url.is_some());
 }
 
 #[test]
