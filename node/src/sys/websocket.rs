@@ -17,6 +17,7 @@ use hyper::upgrade::{self, Upgraded};
 use hyper::{Request, StatusCode, Version};
 use hyper_util::rt::TokioIo;
 use thiserror::Error;
+use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
 use tokio_tungstenite::WebSocketStream;
 use tokio_tungstenite::tungstenite::handshake::client::generate_key;
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
@@ -28,19 +29,31 @@ use crate::sys::http_client::AGENT;
 use crate::sys::tls::client_config;
 
 /// Reads and writes the bytes of binary messages, whose boundaries mean nothing.
+///
+/// A proxy or router may drop a connection without notice, and TCP's keepalive reaches only the nearest proxy. So each
+/// end sends a *heartbeat* while it waits to read, and the read fails once the other end has been silent for too long.
 #[derive(Debug)]
-pub(crate) struct WebSocket {
-    messages: WebSocketStream<TokioIo<Upgraded>>,
+pub(crate) struct WebSocket<T = TokioIo<Upgraded>> {
+    messages: WebSocketStream<T>,
     unread: Bytes,
+    heartbeat: Interval,
+    /// The heartbeats since the last message arrived. Unlike a deadline, this ignores a pause of the process.
+    silent_beats: u32,
 }
+
+pub(crate) trait Connection: tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin {}
+
+impl<T: tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin> Connection for T {}
 
 impl WebSocket {
     /// The server's end, once it has responded with status 101 and [`accept_headers`].
     pub(crate) async fn accept(connection: Upgraded) -> Self {
-        Self::new(connection, Role::Server).await
+        Self::new(TokioIo::new(connection), Role::Server).await
     }
+}
 
-    async fn new(connection: Upgraded, role: Role) -> Self {
+impl<T: Connection> WebSocket<T> {
+    async fn new(connection: T, role: Role) -> Self {
         let config = WebSocketConfig::default()
             .read_buffer_size(BUFFER_LEN)
             .write_buffer_size(BUFFER_LEN)
@@ -48,22 +61,43 @@ impl WebSocket {
             .max_write_buffer_size(4 * BUFFER_LEN)
             .max_frame_size(Some(BUFFER_LEN))
             .max_message_size(Some(BUFFER_LEN));
-        let connection = TokioIo::new(connection);
+        let mut heartbeat = interval_at(Instant::now() + HEARTBEAT_INTERVAL, HEARTBEAT_INTERVAL);
+        heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
         Self {
             messages: WebSocketStream::from_raw_socket(connection, role, Some(config)).await,
             unread: Bytes::new(),
+            heartbeat,
+            silent_beats: 0,
         }
+    }
+
+    fn send_due_heartbeats(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
+        while self.heartbeat.poll_tick(cx).is_ready() {
+            self.silent_beats += 1;
+            if self.silent_beats >= SILENT_BEATS_MAX {
+                return Err(io::ErrorKind::TimedOut.into());
+            }
+            // An empty message passes proxies that answer pings themselves. A full socket needs none.
+            let _ = Pin::new(&mut *self).poll_write(cx, &[])?;
+            let _ = Pin::new(&mut *self).poll_flush(cx)?;
+        }
+        Ok(())
     }
 }
 
-impl AsyncRead for WebSocket {
+impl<T: Connection> AsyncRead for WebSocket<T> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buffer: &mut [u8],
     ) -> Poll<io::Result<usize>> {
         while self.unread.is_empty() {
-            match ready!(self.messages.poll_next_unpin(cx)) {
+            let Poll::Ready(message) = self.messages.poll_next_unpin(cx) else {
+                self.send_due_heartbeats(cx)?;
+                return Poll::Pending;
+            };
+            self.silent_beats = 0;
+            match message {
                 Some(Ok(Message::Binary(bytes))) => self.unread = bytes,
                 Some(Ok(Message::Close(_))) | None => return Poll::Ready(Ok(0)),
                 Some(Ok(_)) => {}
@@ -76,7 +110,7 @@ impl AsyncRead for WebSocket {
     }
 }
 
-impl AsyncWrite for WebSocket {
+impl<T: Connection> AsyncWrite for WebSocket<T> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -201,7 +235,7 @@ async fn open_with(
     let connection = upgrade::on(response)
         .await
         .map_err(|error| WebSocketError::Handshake(error.into()))?;
-    Ok(WebSocket::new(connection, Role::Client).await)
+    Ok(WebSocket::new(TokioIo::new(connection), Role::Client).await)
 }
 
 const PROTOCOL: &str = "websocket";
@@ -211,3 +245,35 @@ const BUFFER_LEN: usize = 64 << 10;
 const MESSAGE_LEN_MAX: usize = 16 << 10;
 /// So short that an attempt with the proxy and one without it fit into one dial.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(2500);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
+/// This leaves time to reconnect while a request of Nix is held.
+const SILENT_BEATS_MAX: u32 = 4;
+
+#[cfg(test)]
+mod tests {
+    use attic_p2p::link::OUTAGE_MAX;
+    use futures::AsyncReadExt;
+    use futures::future::select;
+    use tokio::io::duplex;
+    use tokio::time::timeout;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn an_idle_connection_lasts() {
+        let (near, far) = duplex(BUFFER_LEN);
+        let mut client = WebSocket::new(near, Role::Client).await;
+        let mut server = WebSocket::new(far, Role::Server).await;
+        let (mut at_client, mut at_server) = ([0], [0]);
+        let first_read = select(client.read(&mut at_client), server.read(&mut at_server));
+        assert!(timeout(10 * OUTAGE_MAX, first_read).await.is_err());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_silent_connection_fails_before_its_peer_is_given_up() {
+        let (near, _far) = duplex(BUFFER_LEN);
+        let mut client = WebSocket::new(near, Role::Client).await;
+        let read = timeout(OUTAGE_MAX, client.read(&mut [0])).await.unwrap();
+        assert_eq!(read.unwrap_err().kind(), io::ErrorKind::TimedOut);
+    }
+}
