@@ -272,8 +272,8 @@ const NEEDS_PUBLIC_MEMBER: &str = "From another network, use a ticket that was p
     with a public address had joined";
 const NEEDS_OPEN_PORT: &str = "The ticket names a public address. Check that this machine is online, \
     and that no firewall blocks its TCP port, by default 7746";
-const NEEDS_WEBSOCKETS: &str = "The ticket names a URL. Check that this node can open it, with its \
-    `pull-through.proxy` set if the network has a web proxy, and run `sudo attic-node doctor` on the member that has this URL";
+const NEEDS_WEBSOCKETS: &str = "The ticket names a URL. Check that this system trusts its certificate, and that \
+    the node's `pull-through.proxy` names the network's web proxy, if any. Run `sudo attic-node doctor` on the member with this URL";
 const BY_PUBLIC_URL: &str = "Where only https gets through, the ticket must name a member's `http.public-url`: \
     print it on that member, or with `--open` on any administrator";
 const BY_ENDPOINT: &str = "To use a cache without joining, set ATTIC_NODE_ENDPOINT to a member's \

@@ -211,6 +211,18 @@ fn doctor_names_the_http_version_that_nginx_needs() {
 }
 
 #[test]
+fn doctor_names_the_url_of_a_member_that_is_out_of_reach() {
+    let mut site = HttpsFixture::with_own_tls(NO_TCP);
+    let laptop = site.join_laptop(&[]);
+    wait_for_peer(&laptop, &site.node);
+    site.node.stop();
+    until("doctor to name the URL", || {
+        let report = laptop.run(&["doctor"]).stdout;
+        report.contains("cannot be reached at https://localhost:7747/")
+    });
+}
+
+#[test]
 fn an_old_ticket_admits_nobody_through_the_url() {
     let mut site = HttpsFixture::with_own_tls(NO_TCP);
     let ticket = site.invite(&[]);
