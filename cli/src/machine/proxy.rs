@@ -21,6 +21,18 @@ pub(crate) fn is_set_anywhere() -> bool {
     })
 }
 
+/// The proxy variables of this process, or else of the nearest ancestor that has any.
+pub(crate) fn inherited_variables() -> ProcessEnvironment {
+    const NAMES: [&str; 4] = ["http_proxy", "https_proxy", "all_proxy", "no_proxy"];
+    for mut environment in environments() {
+        environment.retain(|name, _| NAMES.contains(&&*name.to_lowercase()));
+        if !environment.is_empty() {
+            return environment;
+        }
+    }
+    ProcessEnvironment::new()
+}
+
 /// The variables of this process, and then of each ancestor. sudo hides variables, but its own process has them.
 pub(crate) fn environments() -> impl Iterator<Item = ProcessEnvironment> {
     let own = env::vars_os()

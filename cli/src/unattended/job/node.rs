@@ -11,6 +11,7 @@ use tokio::time::sleep;
 use crate::client::{Client, RetryPolicy};
 use crate::context::Context;
 use crate::exit::{CliError, Result};
+use crate::machine::proxy;
 use crate::nix_conf::node_url;
 use crate::ui::Ui;
 use crate::unattended::job::dir::JobDir;
@@ -27,10 +28,14 @@ impl CiJob {
         let node = self.node();
         if !node.is_running() {
             let socket = self.file(GUEST_SOCKET);
+            let proxies = proxy::inherited_variables();
             // The machine may have a node of its own, so this one takes free ports, for members and for HTTP.
             let mut variables = vec![("ATTIC_NODE_MESH_LISTEN", OsStr::new("[::]:0"))];
             if geteuid().is_root() {
                 variables.push(("ATTIC_NODE_HTTP_GUEST_SOCKET", socket.as_os_str()));
+            }
+            for (name, value) in &proxies {
+                variables.push((name.as_str(), OsStr::new(value)));
             }
             let words = ["up", "--listen", "127.0.0.1:0"];
             node.start(&self.global_args(), &words, &variables)?;

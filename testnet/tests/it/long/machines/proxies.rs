@@ -1,12 +1,13 @@
 //! A laptop and a CI job behind routers, which reach a server only through the manual's reverse proxies.
 
 use std::fs;
-use std::net::TcpStream;
+use std::net::{Ipv4Addr, TcpStream};
 
 use testnet::cluster::{HostSite, NatNetwork, NatPortMapping, ProcessCluster};
 use testnet::machine::DebianContainer;
 use testnet::nix::random_path;
 use testnet::program::{self, until};
+use testnet::tinyproxy::TinyproxyServer;
 
 use super::{BY_SUDO, MachineLab, build, fetch, printed};
 use crate::https::{HttpsFixture, public_url_config};
@@ -55,7 +56,15 @@ fn assert_outsiders_take_part(start_proxy: fn(HttpsFixture) -> HttpsFixture) {
     runner.root_ok("echo substituters = >> /etc/nix/nix.conf; systemctl restart nix-daemon");
     let ticket = printed(server.node.run(&["invite", "--write", "main", "--open"]));
     let variables = format!("export {BY_SUDO} ATTIC_NODE_TICKET={ticket}");
-    runner.root_ok(&format!("{variables}; attic-node ci start main"));
+    // As with sudo, only a parent names the web proxy. That refuses the password, so the node then does without it.
+    let host = runner.netns();
+    let web_proxy = host.enter(|| TinyproxyServer::start(Ipv4Addr::LOCALHOST.into()));
+    let url = web_proxy.url().replace(TinyproxyServer::PASSWORD, "wrong");
+    runner.root_ok(&format!(
+        "{variables}; https_proxy={url} sh -c 'env -u https_proxy attic-node ci start main; exit $?'"
+    ));
+    let log = web_proxy.log();
+    assert!(log.contains("CONNECT cache.example.org:443"), "{log}");
     runner
         .user(&format!("nix-store --realise {of_server} {of_laptop}"))
         .succeeds();
