@@ -84,6 +84,7 @@ mod tests {
             (ID, "\u{200b}sesame", "outside ASCII"),
             (SECRET, "'sesame'\n", "in quotes"),
             (SECRET, "sesame\u{1b}[0m", "control character"),
+            (SECRET, "sesame\u{200b}", "invisible character"),
         ] {
             let error = read(part, saved.as_bytes()).unwrap_err();
             assert!(

@@ -91,6 +91,8 @@ impl AccessKeyPart {
         let is_quote = |c: char| matches!(c, '"' | '\'');
         if text.contains(char::is_control) {
             Err("has several lines or a control character")
+        } else if text.contains(['\u{200b}', '\u{2060}', '\u{feff}']) {
+            Err("has an invisible character")
         } else if text.starts_with(is_quote) && text.ends_with(is_quote) {
             Err("is in quotes")
         } else if self != Self::Secret && !text.bytes().all(|byte| byte.is_ascii_graphic()) {
