@@ -185,7 +185,8 @@ pub(crate) enum CliCommand {
     /// Remove bad or suspect paths from a cache
     ///
     /// In a cluster cache the paths are removed from all nodes. Automatic pushes hold the same contents
-    /// back, but a push by hand or a new build restores them.
+    /// back, even if they are built again. Naming a path to `push` restores it, and so does any push with
+    /// `nix copy` or attic's client.
     Quarantine(QuarantineArgs),
     /// Protect paths and their closures from eviction and removal
     #[command(subcommand)]
