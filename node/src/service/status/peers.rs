@@ -120,8 +120,10 @@ fn peer_view(cluster: &Cluster, node: NodeId, facts: &KnownPeerFacts, started_at
             .map(String::from),
         via: via.map(|via| via.to_string()),
         via_name: via.map(|via| cluster.member.name_of(via)),
+        // A banned member was admitted before, so its version is not the reason.
         needs_upgrade: member.is_some()
             && facts.left_at.is_none()
+            && facts.ban.is_none()
             && cluster.context.needs_upgrade(node),
         role: member
             .map(|certificate| certificate.role)
