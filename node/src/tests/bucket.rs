@@ -45,6 +45,7 @@ mod former;
 mod lost_packs;
 mod news;
 mod outage;
+mod requests;
 mod rotated;
 mod slow;
 mod throttled;

@@ -18,7 +18,7 @@ use attic_store::ChunkLocation;
 use attic_store::manifest::{Manifest, ManifestEntry};
 use bytes::Bytes;
 use parking_lot::Mutex;
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::{OnceCell, Semaphore, mpsc};
 use tokio::task::JoinSet;
 
 use crate::bucket::runs::{ReadRun, group_into_runs};
@@ -40,8 +40,11 @@ pub(crate) struct BucketChunkSource {
     /// The memory budget for received chunks, in permits of [`MEMORY_UNIT`] bytes. The links to peers share it.
     memory: Arc<Semaphore>,
     reads: Semaphore,
-    located: Mutex<ExpiringMap<ChunkedNarId, Arc<LocatedNar>>>,
+    lookups: Mutex<ExpiringMap<ChunkedNarId, Arc<NarLookup>>>,
 }
+
+/// The result of [`BucketChunkSource::locate`]. It is empty while the lookup runs, and after a failure.
+type NarLookup = OnceCell<Option<Arc<LocatedNar>>>;
 
 /// A NAR with the locations of its chunks.
 struct LocatedNar {
@@ -55,13 +58,20 @@ struct LocatedNar {
     at: Instant,
 }
 
+impl LocatedNar {
+    /// The lookup of an incomplete NAR expires, since the missing chunks may appear.
+    fn is_current(&self) -> bool {
+        self.have == HeldSections::Complete || self.at.elapsed() < INCOMPLETE_TTL
+    }
+}
+
 impl BucketChunkSource {
     pub(crate) fn new(shared: Arc<SharedBucket>, memory: Arc<Semaphore>) -> Self {
         Self {
             shared,
             memory,
             reads: Semaphore::new(READS_MAX),
-            located: Mutex::new(expiring_map(Duration::MAX, LOCATED_MAX)),
+            lookups: Mutex::new(expiring_map(Duration::MAX, LOOKUPS_MAX)),
         }
     }
 
@@ -217,7 +227,7 @@ impl BucketChunkSource {
             caller.send(ReplyData::Chunk { chunk, bytes }).await;
         }
         if !missing.is_empty() {
-            self.located.lock().remove(&located.object);
+            self.lookups.lock().remove(&located.object);
             // The bad copies are now hidden from the index, so this finds any other copies for the download's retry.
             self.locate(located.object).await?;
         }
@@ -228,13 +238,32 @@ impl BucketChunkSource {
     }
 
     /// Locates a NAR's chunks. `None` if its manifest is missing from the bucket.
+    ///
+    /// A download sends `Have` and `Manifest` together, so concurrent calls share one read. If the call that reads
+    /// fails or is dropped, the next one takes over.
     async fn locate(&self, object: ChunkedNarId) -> Result<Option<Arc<LocatedNar>>, ReadError> {
-        // A cached lookup of an incomplete NAR expires, since the missing chunks may appear.
-        if let Some(known) = self.located.lock().find(&object, Instant::now())
-            && (known.have == HeldSections::Complete || known.at.elapsed() < INCOMPLETE_TTL)
+        let lookup = self.shared_lookup(object);
+        let located = lookup.get_or_try_init(|| self.look_up(object)).await?;
+        Ok(located.clone())
+    }
+
+    /// Returns the lookup that is running or still current, or else a new one.
+    fn shared_lookup(&self, object: ChunkedNarId) -> Arc<NarLookup> {
+        let now = Instant::now();
+        let mut lookups = self.lookups.lock();
+        if let Some(lookup) = lookups.find(&object, now)
+            && lookup
+                .get()
+                .is_none_or(|located| located.as_deref().is_some_and(LocatedNar::is_current))
         {
-            return Ok(Some(Arc::clone(known)));
+            return Arc::clone(lookup);
         }
+        let lookup = Arc::new(NarLookup::new());
+        lookups.insert(object, Arc::clone(&lookup), 1, now);
+        lookup
+    }
+
+    async fn look_up(&self, object: ChunkedNarId) -> Result<Option<Arc<LocatedNar>>, ReadError> {
         let Some(encoded) = self.shared.read_manifest(object.manifest).await? else {
             return Ok(None);
         };
@@ -254,17 +283,14 @@ impl BucketChunkSource {
             let chunk = manifest.chunks()[missing].id;
             self.shared.record_incomplete_nar(object.manifest, chunk);
         }
-        let at = Instant::now();
-        let located = Arc::new(LocatedNar {
+        Ok(Some(Arc::new(LocatedNar {
             object,
             encoded,
             manifest,
             have,
             locations,
-            at,
-        });
-        self.located.lock().insert(object, located.clone(), 1, at);
-        Ok(Some(located))
+            at: Instant::now(),
+        })))
     }
 }
 
@@ -294,6 +320,6 @@ fn available_sections(
 /// Maximum chunk requests in flight.
 const READS_MAX: usize = 48;
 /// Maximum NARs with cached chunk locations.
-const LOCATED_MAX: usize = 64;
+const LOOKUPS_MAX: usize = 64;
 const INCOMPLETE_TTL: Duration = Duration::from_secs(5);
 const RETRY_AFTER: Duration = Duration::from_secs(1);

@@ -1,0 +1,34 @@
+//! Tests how many requests the bucket gets, since each one is billed and takes a round trip.
+
+use std::sync::Arc;
+
+use attic_store::bucket::Bucket;
+
+use crate::bucket::SharedBucket;
+use crate::bucket::client::ClusterBucketClient;
+use crate::cluster::exchange::bucket::BucketChunkSource;
+use crate::tests::bucket::TestKeeper;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn concurrent_requests_for_a_nar_read_its_manifest_once() {
+    let (keeper, _, announced) = TestKeeper::with_path(1000).await;
+    let cluster = keeper.member.cluster();
+    // No background job uses this client, so its counters are exact.
+    let remote = Arc::new(keeper.bucket.new_shared_client());
+    let client = ClusterBucketClient::new(remote.clone(), format!("{}/", cluster.id));
+    let dir = tempfile::tempdir().unwrap();
+    let shared = SharedBucket::open(client, "memory/".to_owned(), "", cluster.id, dir.path());
+    let shared = Arc::new(shared.unwrap());
+    shared.index_all_packs().await.unwrap();
+    let source = Arc::new(BucketChunkSource::new(
+        shared,
+        cluster.context.exchange.memory(),
+    ));
+
+    let before = remote.counters().get.requests;
+    let object = announced.object();
+    let (one, two) = tokio::join!(source.describe_copy(object), source.describe_copy(object));
+    assert!(one.is_some() && two.is_some());
+    assert_eq!(source.frames(object, 0..1).await.len(), 1);
+    assert_eq!(remote.counters().get.requests - before, 2);
+}
