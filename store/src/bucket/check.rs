@@ -13,12 +13,13 @@ use futures::future::join_all;
 
 use super::{Bucket, BucketError, retry_under_new_key};
 use crate::clock_offset::ClockOffset;
+use crate::lock::Mutex;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConsistencyReport {
     /// One result per guarantee, in the order of [`ConsistencyGuarantee::ALL`].
     pub steps: Vec<GuaranteeResult>,
-    /// The failed write that ended the check, if any.
+    /// A failed write that ended its round, if any.
     pub write_error: Option<BucketError>,
     /// The cleanup error, if any. Objects may then remain under `check/`.
     pub cleanup_error: Option<String>,
@@ -115,7 +116,7 @@ impl ConsistencyReport {
     }
 }
 
-/// Tests every guarantee `rounds` times from all `clients` concurrently, then deletes the test objects.
+/// Tests every guarantee in `rounds` concurrent rounds, each from all `clients`, then deletes the test objects.
 ///
 /// All clients must use the same bucket. Pass several, at least one per server address, to cover
 /// several connections. Paging is only tested with pages of at most four objects.
@@ -129,25 +130,21 @@ pub async fn check(clients: &[Arc<dyn Bucket>], rounds: u32) -> ConsistencyRepor
         tries: 0,
         status: unknown("it could not be tried"),
     });
-    let mut findings = GuaranteeResultCollector(untried);
+    let findings = GuaranteeResultCollector(Mutex::new(untried));
     let mut write_error = None;
     let mut cleanup_error = None;
     if let Some(first) = clients.first() {
-        for round in 0..rounds as usize {
-            let round_folder = format!("{folder}/{round}");
-            let outcome = try_round(clients, round, &round_folder, &mut findings).await;
-            write_error = outcome.err();
-            if write_error.is_some() {
-                break;
-            }
-        }
+        let rounds =
+            (0..rounds as usize).map(|round| try_round(clients, round, &folder, &findings));
+        write_error = join_all(rounds).await.into_iter().find_map(Result::err);
         cleanup_error = delete_folder(first.as_ref(), &folder).await.err();
     }
     for client in clients {
         findings.add(ConsistencyGuarantee::Clock, check_clock(client.as_ref()));
     }
+    let steps = findings.0.lock().to_vec();
     ConsistencyReport {
-        steps: findings.0.into(),
+        steps,
         write_error,
         cleanup_error: cleanup_error.map(|error| error.to_string()),
         keeps_versions: clients.iter().any(|client| client.health().keeps_versions),
@@ -155,12 +152,13 @@ pub async fn check(clients: &[Arc<dyn Bucket>], rounds: u32) -> ConsistencyRepor
 }
 
 /// Accumulates the results of a check, in the order of [`ConsistencyGuarantee::ALL`].
-struct GuaranteeResultCollector([GuaranteeResult; 8]);
+struct GuaranteeResultCollector(Mutex<[GuaranteeResult; 8]>);
 
 impl GuaranteeResultCollector {
     /// Counts a try. The status is the first violation, or else the first failure.
-    fn add(&mut self, guarantee: ConsistencyGuarantee, finding: Result<(), CheckStatus>) {
-        let step = &mut self.0[guarantee as usize];
+    fn add(&self, guarantee: ConsistencyGuarantee, finding: Result<(), CheckStatus>) {
+        let mut steps = self.0.lock();
+        let step = &mut steps[guarantee as usize];
         let status = finding.err().unwrap_or(CheckStatus::Holds);
         let replaces = matches!(
             (&step.status, &status),
@@ -205,9 +203,10 @@ fn check_clock(client: &dyn Bucket) -> Result<(), CheckStatus> {
 async fn try_round(
     clients: &[Arc<dyn Bucket>],
     round: usize,
-    folder: &str,
-    findings: &mut GuaranteeResultCollector,
+    parent: &str,
+    findings: &GuaranteeResultCollector,
 ) -> Result<(), BucketError> {
+    let folder = &format!("{parent}/{round}");
     let client = |number: usize| Arc::clone(&clients[number % clients.len()]);
     let mut present = BTreeSet::new();
     let mut failed = BTreeSet::new();
@@ -216,7 +215,7 @@ async fn try_round(
             Ok(key) => key,
             Err(error) => {
                 findings.add(ConsistencyGuarantee::PutThenGet, Err(error.clone().into()));
-                // The check ends here, or each further object would wait for a server that is down or refusing.
+                // The round ends here, or each further object would wait for a server that is down or refusing.
                 return Err(error);
             }
         };
@@ -258,7 +257,7 @@ async fn check_key(
     folder: &str,
     key: &str,
     present: &BTreeSet<String>,
-    findings: &mut GuaranteeResultCollector,
+    findings: &GuaranteeResultCollector,
 ) {
     use ConsistencyGuarantee::{
         DeleteThenGet, DeleteThenHead, DeleteThenList, PutThenGet, PutThenHead, PutThenList,
@@ -271,10 +270,10 @@ async fn check_key(
     };
     let prefix = &format!("{folder}/");
     let checks = clients.iter().map(|client| async move {
-        (
-            check_get(client.as_ref(), key, is_there).await,
-            check_head(client.as_ref(), key, is_there).await,
-            check_list(client.as_ref(), prefix, key, is_there).await,
+        tokio::join!(
+            check_get(client.as_ref(), key, is_there),
+            check_head(client.as_ref(), key, is_there),
+            check_list(client.as_ref(), prefix, key, is_there),
         )
     });
     for (by_get, by_head, by_list) in join_all(checks).await {
@@ -336,7 +335,7 @@ async fn check_paging(
     folder: &str,
     present: &BTreeSet<String>,
     failed: &BTreeSet<String>,
-    findings: &mut GuaranteeResultCollector,
+    findings: &GuaranteeResultCollector,
 ) {
     let prefix = format!("{folder}/");
     let listings = clients.iter().map(|client| keys(client.as_ref(), &prefix));
