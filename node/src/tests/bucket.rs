@@ -151,7 +151,7 @@ impl TestKeeper {
         .await;
     }
 
-    /// Lets the bucket pass the pre-collection check, which also tests paginated listing.
+    /// Lets the bucket pass the check before a deletion, which also tests paginated listing.
     fn allow_collection(&self) {
         self.bucket.set_clock(SystemTime::now());
         self.bucket.set_page_len(4);

@@ -15,7 +15,7 @@ use crate::api::failure::Failure;
 use crate::local_node::LocalNode;
 use crate::sys::log::chain;
 
-/// Runs the check for the `s3 check` command and before each collection of the bucket, and remembers the last pass.
+/// Runs the check for the `s3 check` command and before a collection deletes packs, and remembers the last pass.
 pub(crate) struct BucketChecker {
     local: Arc<LocalNode>,
     passed_at: Mutex<Option<Instant>>,

@@ -35,7 +35,7 @@ mod run;
 
 /// Collects the bucket's garbage, for the `gc` command, the [`PeriodicCollector`] and the repair of damaged packs.
 ///
-/// Only one run happens at a time. It deletes nothing unless the [`BucketChecker`] has confirmed that the S3 server
+/// Only one run happens at a time. It deletes no pack unless the [`BucketChecker`] has confirmed that the S3 server
 /// keeps the guarantees that safe deletion relies on.
 pub(crate) struct BucketCollector {
     context: ClusterContext,
@@ -122,6 +122,7 @@ impl BucketCollector {
             context: &self.context,
             bucket: &self.bucket,
             uploader: &self.uploader,
+            checker: &self.checker,
             request,
             gone,
         }
@@ -148,7 +149,7 @@ impl BucketCollector {
         self.collect_once(request, gone.await).await
     }
 
-    /// Checks the bucket and runs one collection, in which the log records in `gone` count as removed.
+    /// Probes the bucket and runs one collection, in which the log records in `gone` count as removed.
     async fn collect_once(
         self: &Arc<Self>,
         request: BucketGcRequest,
@@ -166,9 +167,6 @@ impl BucketCollector {
             // Any response shows that the bucket is reachable, even an error.
             Ok(_) => {}
         }
-        if !request.dry_run {
-            self.checker.require_passed_check().await?;
-        }
         let (done, collected) = oneshot::channel();
         let collector = Arc::clone(self);
         // The run has its own task, so that it continues if the request is cancelled.
@@ -184,6 +182,7 @@ impl BucketCollector {
                 let write_error = self.backlog.progress().error;
                 write_error.unwrap_or_else(|| error.to_string())
             }
+            Ok(Err(CollectError::Check(failure))) => return Err(failure),
             Ok(Err(error @ CollectError::Behind(_))) => error.to_string(),
             Ok(Err(
                 CollectError::Bucket(error) | CollectError::Write(WriteError::Bucket(error)),

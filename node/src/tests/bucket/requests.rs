@@ -1,8 +1,10 @@
 //! Tests how many requests the bucket gets, since each one is billed and takes a round trip.
 
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use attic_store::bucket::Bucket;
+use serde_json::json;
 
 use crate::bucket::SharedBucket;
 use crate::bucket::client::ClusterBucketClient;
@@ -31,4 +33,23 @@ async fn concurrent_requests_for_a_nar_read_its_manifest_once() {
     assert!(one.is_some() && two.is_some());
     assert_eq!(source.frames(object, 0..1).await.len(), 1);
     assert_eq!(remote.counters().get.requests - before, 2);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_collection_checks_the_server_only_before_it_deletes() {
+    let (keeper, path, _) = TestKeeper::with_path(100_000).await;
+    // The server's pages stay too long to test paging, so it cannot pass the check.
+    keeper.bucket.set_clock(SystemTime::now());
+    let request = json!({ "dry_run": false, "force": true });
+    let before = keeper.bucket.counters().put.requests;
+    keeper.member.post("/bucket/collect", request.clone()).await;
+    let puts = keeper.bucket.counters().put.requests - before;
+    assert!(puts < 10, "{puts}");
+
+    keeper.remove(&path).await;
+    let refused = keeper.member.try_post("/bucket/collect", request).await;
+    let refused = refused.unwrap_err();
+    assert!(refused.contains("could not be tried"), "{refused}");
+    assert_eq!(keeper.packs().len(), 1);
+    keeper.until_gone(keeper.packs().first().unwrap()).await;
 }

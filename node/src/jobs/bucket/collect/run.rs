@@ -29,12 +29,14 @@ use tokio::task::block_in_place;
 use tokio::time::sleep;
 
 use crate::api::bucket::{BucketGcReply, BucketGcRequest, PackTotals};
+use crate::api::failure::Failure;
 use crate::bucket::clock::{server_time, unix_time};
 use crate::bucket::{SharedBucket, fan_out, keys, list_journals};
 use crate::cluster::context::ClusterContext;
 use crate::cluster::membership::members::now;
 use crate::directory::view::{PathKey, key_of};
 use crate::jobs::bucket::backlog::WriteError;
+use crate::jobs::bucket::check::BucketChecker;
 use crate::jobs::bucket::collect::dead_packs::{DeadPack, read_dead_packs, write_dead_packs};
 use crate::jobs::bucket::collect::journal_cache::JournalCache;
 use crate::jobs::bucket::journal_logs::decode;
@@ -52,6 +54,8 @@ pub(crate) enum CollectError {
     /// a removed path may have been added again.
     #[error("the bucket has segments of the log of {0} that this node cannot apply")]
     Behind(NodeId),
+    #[error("{0}")]
+    Check(Failure),
     #[error(transparent)]
     Bucket(#[from] BucketError),
     #[error(transparent)]
@@ -70,6 +74,7 @@ pub(super) struct CollectionRun<'a> {
     pub(super) context: &'a ClusterContext,
     pub(super) bucket: &'a Arc<SharedBucket>,
     pub(super) uploader: &'a Arc<BucketUploader>,
+    pub(super) checker: &'a BucketChecker,
     pub(super) request: BucketGcRequest,
     pub(super) gone: HashSet<RecordId>,
 }
@@ -110,6 +115,13 @@ impl CollectionRun<'_> {
             if plan.to_delete().is_err() {
                 // A safety check has failed. Nothing new is condemned, but the earlier, safe deletions are finished.
                 deletable.clear();
+            }
+            // Only deletions rely on the server's guarantees: those of packs, which an interrupted run may have begun,
+            // and those of damage marks. They are safe even if the plan is wrong, so the check may come after it.
+            let is_resuming = !matches!(collector, Collector::Idle(_));
+            if is_resuming || !deletable.is_empty() || bucket.damaged_count() > 0 {
+                let check = self.checker.require_passed_check();
+                check.await.map_err(CollectError::Check)?;
             }
             self.drive(collector, deletable, &plan, journals, &mut reply)
                 .await?;
