@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::{Command, Output, Stdio};
 use std::sync::mpsc;
 use std::time::Duration;
-use std::{env, io, thread};
+use std::{env, io, panic, thread};
 
 use attic_node_core::sys::redact::redact;
 use rustix::process::{Pid, Signal, kill_process};
@@ -58,6 +58,21 @@ pub(crate) fn version_text() -> Option<String> {
 pub(crate) fn stdout_of(command: &mut Command) -> Option<String> {
     let output = command.output().ok().filter(|run| run.status.success())?;
     Some(String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+/// Runs two independent queries at the same time, since each spends tens of milliseconds on starting Nix.
+pub(crate) fn concurrently<A: Send, B>(
+    first: impl FnOnce() -> A + Send,
+    second: impl FnOnce() -> B,
+) -> (A, B) {
+    thread::scope(|scope| {
+        let first = scope.spawn(first);
+        let second = second();
+        let first = first
+            .join()
+            .unwrap_or_else(|panic| panic::resume_unwind(panic));
+        (first, second)
+    })
 }
 
 /// The output of a command that succeeds. Kills it after `limit`.

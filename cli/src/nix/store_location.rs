@@ -3,21 +3,29 @@
 use std::env;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 
 use attic_store::store_path::StoreDir;
 use reqwest::Url;
 
-use super::program::{nix_command, stdout_of};
+use super::program::{concurrently, nix_command, stdout_of};
 use super::settings::NixSettings;
 use super::{LocalStore, NixError};
 
 impl LocalStore {
-    /// The store that Nix uses by default. Runs Nix to locate it. Without `/nix`, that may be a user's chroot store.
+    /// The store that Nix uses by default. Without `/nix`, that may be a user's chroot store. The first call in a
+    /// process runs Nix to locate it.
     pub(crate) fn system() -> Self {
-        let settings = NixSettings::of_user().ok();
+        static STORE: OnceLock<LocalStore> = OnceLock::new();
+        STORE.get_or_init(Self::locate_system).clone()
+    }
+
+    fn locate_system() -> Self {
+        let (settings, store_dir) =
+            concurrently(|| NixSettings::of_user().ok(), || query_store_dir(&[]));
         let configured = settings.as_ref().and_then(|settings| settings.get("store"));
         let url = configured.map_or_else(url_of_environment, str::to_owned);
-        let store = Self::at(&url, Vec::new(), query_store_dir);
+        let store = Self::at(&url, Vec::new(), |_| store_dir);
         let is_missing = matches!(&*url, "" | "auto") && !store.state_dir.exists();
         let root = is_missing.then(fallback_root).flatten();
         let fallback = root.and_then(|root| Self::named(&root).ok());
@@ -56,7 +64,7 @@ impl LocalStore {
     }
 
     /// Takes the directories from the URL's parameters or the defaults. `locate` finds an omitted store directory.
-    fn at(url: &str, options: Vec<OsString>, locate: fn(&[OsString]) -> StoreDir) -> Self {
+    fn at(url: &str, options: Vec<OsString>, locate: impl FnOnce(&[OsString]) -> StoreDir) -> Self {
         let parameters = parameters(url);
         let parameter = |key: &str| {
             let mut found = parameters.iter().filter(|(name, _)| name == key);

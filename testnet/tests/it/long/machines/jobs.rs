@@ -726,3 +726,17 @@ fn a_laptop_enters_the_shell_that_a_job_has_pinned_without_a_network() {
     let entered = laptop.user(&format!("{flakes}; {enter} --command lint"));
     assert_eq!(printed(entered), "no findings");
 }
+
+/// Starting Nix takes longer than a tiny build. The three processes are `ci start`, its pusher and `ci finish`.
+#[test]
+fn each_process_of_a_job_locates_the_store_once() {
+    let fixture = CiRunnerFixture::new();
+    let script = r#"set -e; cd "$(mktemp -d)"; real=$(command -v nix-instantiate)
+        printf '#!/bin/sh\necho "$*" >> %s/calls\nexec %s "$@"\n' "$PWD" "$real" > nix-instantiate
+        chmod +x nix-instantiate; export PATH="$PWD:$PATH"
+        attic-node ci start main; attic-node ci finish; cat calls"#;
+    let calls = fixture.step(1, script).succeeds().stdout;
+    // The pusher may be stopped before it has run Nix.
+    let queries = calls.matches("builtins.storeDir").count();
+    assert!((2..=3).contains(&queries), "{calls}");
+}
