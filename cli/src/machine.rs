@@ -23,6 +23,7 @@ use self::step::SetupStep;
 use crate::client::Client;
 use crate::exit::{CliError, Result};
 use crate::format::chain;
+use crate::nix::settings::NixSettings;
 use crate::ui::Ui;
 
 pub(crate) mod allowed_users;
@@ -79,6 +80,16 @@ impl<'a> LockedMachine<'a> {
 
     pub(crate) fn setup(&self) -> MachineSetup {
         self.observed.setup()
+    }
+
+    /// Nix's settings in the locked scope. If Nix has failed to print them, it runs again, to tell why.
+    pub(crate) fn nix_settings(&self) -> Result<NixSettings> {
+        let settings = match (&self.observed.system.settings, &self.observed.scope) {
+            (Some(settings), _) => Ok(settings.clone()),
+            (None, ConfScope::User(_)) => NixSettings::of_user(),
+            (None, _) => NixSettings::of_system(),
+        };
+        settings.map_err(CliError::NixSettings)
     }
 
     /// Whether the node starts with the machine, as it does after `install`.

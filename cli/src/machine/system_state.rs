@@ -24,10 +24,13 @@ use crate::machine::service_manager::{
 };
 use crate::machine::unit::{self, ServiceUnit};
 use crate::machine::{allowed_users, build_hook, hook};
+use crate::nix::program::concurrently;
 use crate::nix::settings::NixSettings;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct SystemState {
+    /// Nix's settings for the user if the scope is a user's, and otherwise for the system. `None` if Nix has failed.
+    pub(super) settings: Option<NixSettings>,
     /// `None` unless a Nix daemon is running.
     pub(super) daemon: Option<DaemonState>,
     /// The netrc files from which Nix takes tokens for private caches, or would if its settings named them.
@@ -86,9 +89,16 @@ pub(super) struct UnitState {
 
 impl SystemState {
     pub(super) fn gather(scope: &ConfScope) -> Self {
-        let of_system = NixSettings::of_system().unwrap_or_default();
-        let of_user = NixSettings::of_user().unwrap_or_default();
+        let (of_system, of_user) = concurrently(NixSettings::of_system, NixSettings::of_user);
+        let of_scope = match scope {
+            ConfScope::User(_) => &of_user,
+            _ => &of_system,
+        };
+        let settings = of_scope.as_ref().ok().cloned();
+        let of_system = of_system.unwrap_or_default();
+        let of_user = of_user.unwrap_or_default();
         let mut state = Self {
+            settings,
             netrcs: vec![NetrcFile::of(&of_user), NetrcFile::of(&of_system)],
             is_determinate_config_generated: is_generated(DETERMINATE_CONFIG.as_ref()),
             ..Self::default()

@@ -63,7 +63,7 @@ pub(crate) fn locations_of(url: &str) -> Vec<String> {
     found.into_iter().map(|found| found.location).collect()
 }
 
-#[derive(Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct NixSettings {
     text: String,
     /// On a machine without a network, `nix` prints `substitute = false` whatever is configured.

@@ -92,11 +92,11 @@ pub(super) fn add(
     let machine = lock_machine(ui, job)?;
     let mut desired = machine.setup();
     let scope = scope(job.uses_host_daemon)?;
-    let (settings, own_conf) = match &scope {
-        ConfScope::User(conf) => (NixSettings::of_user(), Some(conf.as_path())),
-        _ => (NixSettings::of_system(), None),
+    let own_conf = match &scope {
+        ConfScope::User(conf) => Some(conf.as_path()),
+        _ => None,
     };
-    let settings = settings.map_err(CliError::NixSettings)?;
+    let settings = machine.nix_settings()?;
     let mut other_pusher = None;
     for cache in caches.iter().filter(|cache| cache.needs_token) {
         token::store_for_job(client, &settings, own_conf, &mut desired, &cache.name)?;
