@@ -3,6 +3,7 @@
 use std::convert::Infallible;
 use std::env;
 use std::fs;
+use std::time::Duration;
 
 use attic_node_core::auto_push::policy::attributes::PushTrigger;
 use attic_node_core::auto_push::policy::fetched::FetchedPathRecords;
@@ -91,7 +92,7 @@ async fn push_until_stopped(
     let searched = finder.queue_new().await;
     ui.note("Stopping when the waiting paths are pushed; another signal stops at once");
     tokio::select! {
-        pushed = push_queued(ui, &queue, pusher, FlushRetryPolicy::LAST_ATTEMPT) => pushed.and(searched),
+        pushed = push_queued(ui, &queue, pusher, FlushRetryPolicy::LAST_ATTEMPT) => pushed.and(searched).map(drop),
         _ = signals.next() => Err(CliError::Interrupted),
     }
 }
@@ -123,6 +124,7 @@ impl NewPathFinder {
     /// Searches, and writes the metrics when they are due. Cancel safe.
     async fn search_forever(&mut self, ui: &Ui) -> Infallible {
         let mut was_failing = false;
+        let mut pause = SEARCH_INTERVAL;
         loop {
             let searched = self.queue_new().await;
             if let Err(error) = &searched
@@ -134,16 +136,24 @@ impl NewPathFinder {
             if self.metrics.as_ref().is_some_and(MetricsFileWriter::is_due) {
                 self.write_metrics();
             }
-            sleep(SEARCH_INTERVAL).await;
+            // New paths come in bursts, whose last path should not wait for a whole interval.
+            pause = match searched {
+                Ok(1..) => BUSY_SEARCH_INTERVAL,
+                Ok(0) | Err(_) => SEARCH_INTERVAL.min(pause * 2),
+            };
+            sleep(pause).await;
         }
     }
 
-    /// Queues the paths since the mark. After a failure, as with a full queue, the next call finds them. Cancel safe.
-    async fn queue_new(&mut self) -> Result<()> {
+    /// Queues the paths since the mark, and returns how many it has found, queued or not. After a failure, as with a
+    /// full queue, the next call finds them. Cancel safe.
+    async fn queue_new(&mut self) -> Result<usize> {
+        let mut found = 0;
         loop {
             let store = self.store.clone();
             let mark = self.mark;
             let page = spawn_blocking(move || store.valid_since(mark)).await??;
+            found += page.paths.len();
             let batch: QueueBatch = page
                 .paths
                 .into_iter()
@@ -155,7 +165,7 @@ impl NewPathFinder {
             }
             self.mark = page.end;
             if !page.has_more {
-                return Ok(());
+                return Ok(found);
             }
         }
     }
@@ -181,6 +191,8 @@ fn is_worth_caching(path: &StorePath) -> bool {
     !name.ends_with(".drv") && !name.ends_with("-source")
 }
 
+/// The pause after a search that has found paths. It is below the gap that ends a burst, so a burst shares one push.
+const BUSY_SEARCH_INTERVAL: Duration = Duration::from_millis(100);
 const NOT_LOCAL: &str =
     "Nix's store has no directory on this machine to watch: name a local one with --store";
 
