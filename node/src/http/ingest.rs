@@ -6,9 +6,9 @@
 use std::time::Duration;
 
 use attic_store::narinfo::Compression;
-use axum::body::Body;
+use axum::body::{Body, BodyDataStream};
 use bytes::{Bytes, BytesMut};
-use http_body_util::BodyExt;
+use futures::stream::{Fuse, StreamExt, TryStreamExt};
 use hyper::header::{CONTENT_ENCODING, CONTENT_LENGTH, HeaderMap, TRANSFER_ENCODING};
 use hyper::http::request::Parts;
 use tokio::sync::mpsc::Sender;
@@ -23,7 +23,7 @@ use crate::sys::task::blocking;
 
 /// A request body with its limits. Dropping a future that reads it loses the bytes read.
 pub(crate) struct LimitedBody {
-    body: Body,
+    body: Fuse<BodyDataStream>,
     len_max: u64,
     /// The longest allowed pause between two parts of the body.
     pub(crate) idle_timeout: Duration,
@@ -45,7 +45,7 @@ impl HttpServer {
             return Err(too_large(len_max));
         }
         Ok(LimitedBody {
-            body,
+            body: body.into_data_stream().fuse(),
             len_max,
             idle_timeout: self.local.config.http.body_idle_timeout,
         })
@@ -112,17 +112,35 @@ impl LimitedBody {
         Ok(())
     }
 
-    /// The next bytes, never empty; `None` at the end. Trailers are ignored.
+    /// The next bytes, never empty; `None` at the end.
+    ///
+    /// Short frames are joined, since each part may wake a thread. Attic's client sends one for each field of a NAR.
     async fn next_part(&mut self) -> Result<Option<Bytes>, Failure> {
         let stalled = |_| Failure::new(ErrorKind::Timeout, "the request body stalled");
+        let first = timeout(self.idle_timeout, self.next_frame()).await;
+        let mut joined = match first.map_err(stalled)?? {
+            Some(frame) if frame.len() < JOIN_LEN => BytesMut::from(&frame[..]),
+            long_or_end => return Ok(long_or_end),
+        };
+        let join = async {
+            while joined.len() < JOIN_LEN
+                && let Some(frame) = self.next_frame().await?
+            {
+                joined.extend_from_slice(&frame);
+            }
+            Ok::<_, Failure>(())
+        };
+        // hyper is pending after every frame, even if it has read more, so only time shows that the client has paused.
+        timeout(JOIN_TIME_MAX, join).await.unwrap_or(Ok(()))?;
+        Ok(Some(joined.freeze()))
+    }
+
+    /// Skips empty frames and trailers. Dropping the future loses nothing.
+    async fn next_frame(&mut self) -> Result<Option<Bytes>, Failure> {
         loop {
-            let frame = timeout(self.idle_timeout, self.body.frame()).await;
-            let Some(frame) = frame.map_err(stalled)? else {
-                return Ok(None);
-            };
-            let data = frame.map_err(|_| incomplete())?.into_data();
-            if let Some(data) = data.ok().filter(|data| !data.is_empty()) {
-                return Ok(Some(data));
+            match self.body.try_next().await.map_err(|_| incomplete())? {
+                Some(frame) if frame.is_empty() => {}
+                frame => return Ok(frame),
             }
         }
     }
@@ -154,4 +172,35 @@ pub(crate) fn content_encoding(headers: &HeaderMap) -> Result<Compression, Failu
         let message = format!("content encoding {name:.32} is not supported");
         Failure::new(ErrorKind::Unsupported, message)
     })
+}
+
+/// Frames are joined until a part has this many bytes.
+const JOIN_LEN: usize = 32 << 10;
+/// How long received bytes may wait for more, and so how late a reader may refuse them.
+const JOIN_TIME_MAX: Duration = Duration::from_millis(10);
+
+#[cfg(test)]
+mod tests {
+    use std::io;
+
+    use futures::stream;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn short_frames_are_joined_until_the_client_pauses() {
+        let frame = |_| Ok::<_, io::Error>(Bytes::from_static(&[7; 8]));
+        let frames = stream::iter((0..=JOIN_LEN / 8).map(frame));
+        let body = Body::from_stream(frames.chain(stream::pending()));
+        let mut body = LimitedBody {
+            body: body.into_data_stream().fuse(),
+            len_max: u64::MAX,
+            idle_timeout: Duration::from_secs(60),
+        };
+        for len in [JOIN_LEN, 8] {
+            assert_eq!(body.next_part().await.unwrap().unwrap().len(), len);
+        }
+        let stalled = body.next_part().await.unwrap_err();
+        assert!(matches!(stalled.kind, ErrorKind::Timeout));
+    }
 }

@@ -56,5 +56,5 @@ impl Read for BodyReader {
     }
 }
 
-/// The parts in flight between the connection and the blocking thread. Each is at most one socket read.
+/// The parts in flight between the connection and the blocking thread. Each is about one socket read at most.
 const QUEUE_LEN: usize = 8;
