@@ -26,7 +26,7 @@ use crate::http::connection::{
 use crate::http::{ConnectionService, HttpEndpoint};
 use crate::local_node::LocalNode;
 use crate::sys::log::chain;
-use crate::sys::task::log_panic;
+use crate::sys::task::{log_panic, repoll};
 
 /// Serves until `stop` turns true, then drains accepted connections.
 ///
@@ -212,13 +212,14 @@ async fn serve_connection<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
     let connection = http.serve_connection(TokioIo::new(stream), service);
     let mut connection = pin!(connection.with_upgrades());
     let mut closing = pin!(closing.cancelled_owned().fuse());
-    poll_fn(|cx| {
+    let served = poll_fn(|cx| {
         if closing.as_mut().poll(cx).is_ready() {
             connection.as_mut().graceful_shutdown();
         }
         connection.as_mut().poll(cx)
-    })
-    .await
+    });
+    // hyper passes a body to its handler one frame at a time, and wakes this same task for each.
+    repoll(served).await
 }
 
 /// The limit in bytes for a request's head, which is its request line and headers.

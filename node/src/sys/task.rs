@@ -3,9 +3,15 @@
 //! The work is boxed, because tokio's task code is large and would otherwise be compiled again for each future's type.
 
 use std::any::Any;
+use std::future::poll_fn;
 use std::panic::resume_unwind;
+use std::pin::pin;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll, Wake, Waker};
 
 use futures::FutureExt;
+use futures::task::AtomicWaker;
 use tokio::task::{JoinError, JoinHandle, JoinSet, spawn_blocking};
 
 use crate::sys::log::chain;
@@ -32,6 +38,49 @@ pub(crate) fn joined<T>(outcome: Result<T, JoinError>) -> T {
         let panic = error.try_into_panic();
         resume_unwind(panic.unwrap_or_else(|error| Box::new(error)))
     })
+}
+
+/// Runs `work`, and polls it again at once if it wakes itself. tokio would queue the task and wake another thread.
+///
+/// Other tasks get their turn after [`REPOLLS_MAX`] polls, or when tokio's budget for I/O is spent.
+pub(crate) async fn repoll<T>(work: impl Future<Output = T>) -> T {
+    let mut work = pin!(work);
+    let state = Arc::new(RepollWaker::default());
+    let waker = Waker::from(Arc::clone(&state));
+    poll_fn(|cx| {
+        state.task.take();
+        for _ in 0..REPOLLS_MAX {
+            // A swap, unlike a store, makes visible what the waking thread has written.
+            state.is_woken.swap(false, Ordering::AcqRel);
+            let outcome = work.as_mut().poll(&mut Context::from_waker(&waker));
+            if outcome.is_ready() {
+                return outcome;
+            }
+            if !state.is_woken.load(Ordering::Acquire) {
+                break;
+            }
+        }
+        state.task.register(cx.waker());
+        if state.is_woken.load(Ordering::Acquire) {
+            state.task.wake();
+        }
+        Poll::Pending
+    })
+    .await
+}
+
+#[derive(Default)]
+struct RepollWaker {
+    is_woken: AtomicBool,
+    /// Empty during a poll, so that a wake-up only sets the flag.
+    task: AtomicWaker,
+}
+
+impl Wake for RepollWaker {
+    fn wake(self: Arc<Self>) {
+        self.is_woken.store(true, Ordering::Release);
+        self.task.wake();
+    }
 }
 
 /// Tasks without results, which are cancelled when the set is dropped.
@@ -74,11 +123,29 @@ pub(crate) fn log_panic(outcome: Result<(), JoinError>) {
     }
 }
 
+const REPOLLS_MAX: usize = 256;
+
 #[cfg(test)]
 mod tests {
     use tokio::sync::oneshot;
 
     use super::*;
+
+    #[test]
+    fn work_that_wakes_itself_yields_once_in_many_polls() {
+        let mut polls = 0;
+        let work = poll_fn(|cx| {
+            polls += 1;
+            cx.waker().wake_by_ref();
+            Poll::<()>::Pending
+        });
+        let task = Arc::new(RepollWaker::default());
+        let waker = Waker::from(Arc::clone(&task));
+        let outcome = pin!(repoll(work)).poll(&mut Context::from_waker(&waker));
+        assert!(outcome.is_pending());
+        assert_eq!(polls, REPOLLS_MAX);
+        assert!(task.is_woken.load(Ordering::Acquire));
+    }
 
     #[tokio::test]
     async fn finished_tasks_do_not_pile_up() {
