@@ -551,6 +551,8 @@ impl Publisher {
             })
         };
         let committed = match arrival {
+            // The path is unchanged, but its NAR may have come under a new name, which Nix remembers as its URL.
+            PathArrival::Put if rows.is_empty() => self.store.sync(),
             _ if rows.is_empty() => Ok(()),
             PathArrival::Put => self.store.publish_with_references(rows, is_elsewhere),
             PathArrival::Pulled | PathArrival::Offered | PathArrival::Pushed => {

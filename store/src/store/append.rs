@@ -102,7 +102,7 @@ impl<'a> RecordAppender<'a> {
         Ok(NarRow::new(manifest, imported, pack, &entry))
     }
 
-    /// Stores a row. The caller applies it to the index once it is durable, and seals after that.
+    /// Stores a row. The caller applies it to the index, and seals only after that.
     pub(crate) fn row(&mut self, row: &MetadataRow) -> Result<()> {
         let body = row.encode();
         let header = RecordHeader::new(RecordKind::MetadataRow, [0; 32], body.len() as u32, &body);

@@ -47,6 +47,19 @@ impl StoreInner {
         outcome.recv().expect("every batch is answered")
     }
 
+    /// Stores and applies a row without a sync, and without waiting for a commit. Until the next sync, a loss of power
+    /// may take the row from the packs, the index or both, so it must be harmless in each case.
+    pub(crate) fn write_unsynced(&self, change: MetadataChange) -> Result<()> {
+        self.writable_index()?
+            .reserve_space(change.len_estimate())?;
+        let seq = self.seq.next()?;
+        let row = MetadataRow { seq, change };
+        let mut appender = RecordAppender::new(self);
+        appender.row(&row)?;
+        self.index()?.apply(&row)?;
+        appender.seal_if_full()
+    }
+
     fn commit_together(&self, batches: Vec<PendingCommit>) {
         // Chunks and manifests are synced before the rows that depend on them.
         let mut appender = RecordAppender::new(self);

@@ -235,6 +235,18 @@ impl Store {
         self.inner.commit(changes.collect())
     }
 
+    /// Records the file name of a NAR whose narinfo is still to come. Like the NAR, the name is visible at once, and
+    /// durable after the next commit or [`Store::sync`].
+    pub fn stage_upload_name(&self, upload: UploadName) -> Result<()> {
+        self.inner
+            .write_unsynced(MetadataChange::UploadName(upload))
+    }
+
+    /// Makes everything that was written so far durable.
+    pub fn sync(&self) -> Result<()> {
+        self.inner.sync()
+    }
+
     /// The upload with this file name in a cache, if its NAR is still stored.
     pub fn upload_name(&self, cache: &CacheName, file: &str) -> Result<Option<UploadName>> {
         let Some(upload) = self.inner.index()?.upload(cache, file)? else {

@@ -24,7 +24,7 @@ use crate::sys::pipe::BodyReader;
 use crate::sys::task::blocking;
 
 /// Imports an uploaded NAR, and once the full body hashes to its file name, records that name for the narinfo that
-/// follows. Blocks on the disk.
+/// follows. Both become durable with that narinfo. Blocks on the disk.
 pub(crate) fn store_nar(
     push: &Push,
     file: &NarFileName,
@@ -53,13 +53,13 @@ pub(crate) fn store_nar(
         let message = "the file's hash is not that of its name";
         return Err(Failure::bad_request(message));
     }
-    local.store.set_upload_names(vec![UploadName {
+    local.store.stage_upload_name(UploadName {
         cache: push.cache.name.clone(),
         file: file.to_string(),
         nar_hash: imported.nar_hash,
         body_hash,
         body_len: body.len,
-    }])?;
+    })?;
     local.metrics.push.received_bytes.inc_by(body.len);
     local.metrics.push.new_bytes.inc_by(imported.new_bytes);
     Ok(())

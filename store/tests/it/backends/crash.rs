@@ -1,6 +1,29 @@
 //! Recovery from process and machine crashes.
 
+use attic_store::record::UploadName;
+
 use super::*;
+
+#[test]
+fn a_staged_upload_name_is_visible_at_once_and_survives_a_crash() {
+    let mut fixture = StoreFixture::new();
+    let imported = fixture.import(&fixture.store().lease(), &nar_of(b"hello"));
+    let upload = UploadName {
+        cache: cache(),
+        file: "x.nar.zst".into(),
+        nar_hash: imported.nar_hash,
+        body_hash: imported.file_hash,
+        body_len: imported.file_size,
+    };
+    let find = |store: &Store| store.visible_upload(&cache(), &upload.file).expect("reads");
+    let staged = fixture.store().stage_upload_name(upload.clone());
+    staged.expect("stages");
+    assert_eq!(find(fixture.store()).as_ref(), Some(&upload));
+    fixture.store = None;
+    Store::forget_index(fixture.dir.path()).expect("forgets");
+    fixture.reopen();
+    assert_eq!(find(fixture.store()).as_ref(), Some(&upload));
+}
 
 /// The write order is chunks, manifest, row. However the last pack is truncated, every surviving
 /// path has its NAR and the store keeps working.
