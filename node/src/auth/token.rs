@@ -6,7 +6,9 @@
 //! A *derived* token is made from another one, its *parent*. It may only pull, and becomes invalid with its parent. Its
 //! rights are in a separate claim, so that no verifier grants them without also checking the parent.
 
+use std::collections::HashMap;
 use std::fmt::{Debug, Formatter, Result as FmtResult};
+use std::sync::Arc;
 
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::NodeId;
@@ -16,12 +18,14 @@ use jsonwebtoken::jwk::Jwk;
 use jsonwebtoken::{
     Algorithm, AlgorithmFamily, DecodingKey, EncodingKey, Validation, decode, decode_header,
 };
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 use zeroize::Zeroizing;
 
 use crate::api::rights::CacheRights;
 use crate::api::token::TokenId;
+use crate::sys::clock::unix_now;
 use crate::sys::random::random;
 
 /// The text of a token: a bearer secret.
@@ -128,12 +132,19 @@ struct IssuedClaims<'a> {
 #[derive(Clone, Default)]
 pub(crate) struct TokenKeys {
     keys: Vec<(TokenIssuer, DecodingKey, Validation)>,
+    verified: Arc<Mutex<VerifiedTokens>>,
 }
+
+/// Valid tokens without their secret text, by its hash and the second of the check. Emptied when it is full.
+type VerifiedTokens = HashMap<(blake3::Hash, u64), AuthToken>;
 
 impl TokenKeys {
     pub(crate) fn union<'a>(sets: impl Iterator<Item = &'a Self>) -> Self {
         let keys = sets.flat_map(|set| set.keys.clone()).collect();
-        Self { keys }
+        Self {
+            keys,
+            ..Self::default()
+        }
     }
 
     /// Adds a key in a format of [`read_key`]. Its tokens must match `issuer` and one of `audiences`, if given.
@@ -154,6 +165,36 @@ impl TokenKeys {
 
     /// Verifies that a token is signed by one of these keys or by a node, and is currently valid.
     pub(crate) fn verify(&self, text: &str) -> Result<AuthToken, TokenError> {
+        self.verify_cached(text, unix_now())
+    }
+
+    /// Nix sends its token with several requests for each path. A token's times are compared in whole seconds, so the
+    /// result cannot change within one.
+    fn verify_cached(&self, text: &str, now: u64) -> Result<AuthToken, TokenError> {
+        let key = (blake3::hash(text.as_bytes()), now);
+        if let Some(token) = self.verified.lock().get(&key) {
+            return Ok(AuthToken {
+                text: text.into(),
+                ..token.clone()
+            });
+        }
+        let token = self.verify_uncached(text)?;
+        let mut verified = self.verified.lock();
+        if verified.len() >= VERIFIED_MAX {
+            verified.clear();
+        }
+        let text = TokenText::default();
+        verified.insert(
+            key,
+            AuthToken {
+                text,
+                ..token.clone()
+            },
+        );
+        Ok(token)
+    }
+
+    fn verify_uncached(&self, text: &str) -> Result<AuthToken, TokenError> {
         let header = decode_header(text).map_err(|_| TokenError::Malformed)?;
         if header.alg == Algorithm::EdDSA {
             let token = verify_issued(text)?;
@@ -423,6 +464,7 @@ const PEM: &str = "-----BEGIN";
 const PRIVATE: &[u8] = b"PRIVATE KEY-----";
 /// The output length of HS256.
 const SECRET_LEN_MIN: usize = 32;
+const VERIFIED_MAX: usize = 64;
 
 #[cfg(test)]
 mod tests;

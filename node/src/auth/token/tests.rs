@@ -45,6 +45,19 @@ fn claims(change: Value) -> Value {
 }
 
 #[test]
+fn a_token_is_verified_once_in_each_second() {
+    let (text, key) = secret(SECRET);
+    let mut keys = keys(&[&text]);
+    let token = signed(Algorithm::HS256, &key, &claims(json!({})));
+    let first = keys.verify_cached(&token, 1).unwrap();
+    // From here on, a real check fails.
+    keys.keys.clear();
+    assert_eq!(keys.verify_cached(&token, 1), Ok(first));
+    assert_eq!(keys.verify_cached(&format!("{token} "), 1).ok(), None);
+    assert_eq!(keys.verify_cached(&token, 2), Err(UnknownKey));
+}
+
+#[test]
 fn times_issuer_and_audience_are_checked() {
     let (text, key) = secret(SECRET);
     let any = keys(&[&text]);
