@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use attic_p2p::copies::{CacheMembers, LocalNodeState};
@@ -46,6 +47,8 @@ pub(crate) struct ClusterContext {
     pub(crate) queue: Arc<PathQueue>,
     pub(crate) tasks: ClusterTasks,
     pub(crate) is_ci_job: bool,
+    /// Set when the node begins to stop. From then on, no call waits for a member that is known to be silent.
+    pub(crate) is_stopping: Arc<AtomicBool>,
     /// The members that a peer has last reported as connected to it, but that this node misses, each with that peer.
     pub(crate) sightings: Arc<Mutex<BTreeMap<NodeId, NodeId>>>,
 }

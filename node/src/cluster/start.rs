@@ -130,6 +130,7 @@ pub(crate) async fn start(
         queue: Arc::default(),
         tasks: ClusterTasks::default(),
         is_ci_job,
+        is_stopping: Arc::default(),
         sightings: Arc::default(),
     };
     let (counted, counters) = watch::channel(ReplicationCounters::default());

@@ -1,5 +1,6 @@
 //! Assembles and starts all that a node runs as a cluster member, and stops it when the node leaves or shuts down.
 
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -206,6 +207,7 @@ impl Cluster {
     /// Before a shutdown, has peers copy new pushes and attachments. A keeper then updates the bucket's copy of the
     /// logs. Reads of paths that are not stored here are noted only in memory, so they are written to the log first.
     pub(crate) async fn hand_over_pushes(&self, jobs: &Arc<JobContext>) {
+        self.context.is_stopping.store(true, Ordering::Relaxed);
         let repair = CopyRepairer::new(&self.member, &self.promiser);
         let ClusterContext {
             local, exchange, ..

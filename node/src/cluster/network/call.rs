@@ -6,9 +6,11 @@
 //!
 //! A call dials, waits for one of the peer's request slots and retries as its
 //! [`SendPolicy`](super::request::SendPolicy) says. It then waits for as long as the link makes progress. Callers never
-//! add a retry, and add a timeout only if a client is waiting.
+//! add a retry, and add a timeout only if a client is waiting. A command waits for no member that is known to be
+//! silent: it uses [`ClusterContext::call_unless_silent`], or [`ClusterContext::stays_silent`] before a slow call.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use attic_p2p::control::{REQUEST_DEADLINE, ResponseObserver};
@@ -41,7 +43,22 @@ impl ClusterContext {
         node: NodeId,
         request: R,
     ) -> Result<R::Response, CallError> {
+        if self.is_stopping.load(Ordering::Relaxed) && self.stays_silent(node).await {
+            return Err(RequestError::Deadline.into());
+        }
         self.exchange_messages(node, request, None).await
+    }
+
+    /// Like `call_prompt`, but fails without waiting if the member is already known to be silent.
+    pub(crate) async fn call_unless_silent<R: PeerRequest>(
+        &self,
+        node: NodeId,
+        request: R,
+    ) -> Result<R::Response, CallError> {
+        if self.stays_silent(node).await {
+            return Err(RequestError::Deadline.into());
+        }
+        self.call_prompt(node, request, None).await
     }
 
     /// Like `call`, for a request to which a responsive member replies at once. Without a reply, the member soon counts

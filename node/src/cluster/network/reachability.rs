@@ -28,6 +28,22 @@ impl ClusterContext {
         self.is_connected(&node) && self.reachability(node) == Reachability::Reachable
     }
 
+    /// Whether a member is connected, but has stopped replying, as a laptop does that was just closed.
+    pub(crate) fn is_silent(&self, node: NodeId) -> bool {
+        self.is_connected(&node) && self.reachability(node) != Reachability::Reachable
+    }
+
+    /// Whether a command should give up on a member at once. A silent one gets a moment to show that it is back.
+    pub(crate) async fn stays_silent(&self, node: NodeId) -> bool {
+        if !self.is_silent(node) {
+            return false;
+        }
+        let limit = LAST_CHANCE + self.round_trip(&node);
+        // Only the link's record matters. The box keeps this rare request out of the size of every call's future.
+        let _ = timeout(limit, Box::pin(self.call_prompt(node, ReadClock, None))).await;
+        self.is_silent(node)
+    }
+
     /// A member that has only just returned counts too, so that the requests that its outage has broken are repeated.
     pub(crate) fn is_any_awaited(&self, nodes: &[NodeId]) -> bool {
         nodes.iter().any(|&node| match self.reachability(node) {
@@ -80,5 +96,7 @@ impl ClusterContext {
     }
 }
 
+/// How long a silent member has to reply, beyond its round trip.
+const LAST_CHANCE: Duration = Duration::from_millis(50);
 /// A source is probed once it has sent nothing for this long while it is needed.
 pub(crate) const PROBE_AFTER: Duration = Duration::from_millis(500);

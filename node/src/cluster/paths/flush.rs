@@ -85,7 +85,8 @@ pub(crate) async fn catch_up(context: &ClusterContext) -> bool {
     context.log.apply_segments(Vec::new()).await;
     let has_compared = |peer: &NodeId| context.view.replica().has_compared(*peer);
     let deadline = Instant::now() + DELIVERY_TIMEOUT;
-    while !peers.iter().all(has_compared) && Instant::now() < deadline {
+    let is_awaited = |peer: &NodeId| !has_compared(peer) && !context.is_silent(*peer);
+    while peers.iter().any(is_awaited) && Instant::now() < deadline {
         sleep(POLL_INTERVAL).await;
     }
     peers.iter().any(has_compared)
@@ -116,8 +117,8 @@ fn confirmations(
         .collect()
 }
 
-/// Waits until a peer has this node's log up to `seq`. Returns false if a request fails, or if the peer makes no
-/// progress for `time_limit` and for at least [`POLLS_MIN`] polls.
+/// Waits until a peer has this node's log up to `seq`. Returns false if the peer is silent, a request fails, or the
+/// peer makes no progress for `time_limit` and for at least [`POLLS_MIN`] polls.
 async fn log_reaches(
     context: &ClusterContext,
     peer: NodeId,
@@ -133,7 +134,10 @@ async fn log_reaches(
     let mut polls = 0;
     while (polls < POLLS_MIN || advanced_at.elapsed() < time_limit)
         && let Ok(Ok(bytes)) = link
-            .wait(time_limit, context.call(peer, request.clone()))
+            .wait(
+                time_limit,
+                context.call_unless_silent(peer, request.clone()),
+            )
             .await
         && let Ok(SyncResponse::Tips { tips, .. }) = SyncResponse::decode(&bytes)
     {

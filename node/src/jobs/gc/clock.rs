@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use tokio::time::{sleep, timeout};
 
 use crate::bucket::clock::server_time;
@@ -30,10 +31,13 @@ pub(crate) async fn clock_ahead(context: &ClusterContext) -> Option<Duration> {
 pub(crate) async fn ahead_of_members(context: &ClusterContext, time_limit: Duration) -> Vec<i64> {
     let mut peers = context.connected();
     peers.truncate(PEERS_QUERIED_MAX);
-    context
-        .call_each(&peers, ReadClock)
+    let calls: FuturesUnordered<_> = peers
+        .into_iter()
+        .map(|node| context.call_unless_silent(node, ReadClock))
+        .collect();
+    calls
         .take_until(sleep(time_limit))
-        .filter_map(|(_, peer_time)| async move {
+        .filter_map(|peer_time| async move {
             let now = unix_now().cast_signed();
             Some(now.saturating_sub_unsigned(peer_time.ok()?))
         })

@@ -130,6 +130,9 @@ async fn fetch_all_pages(
     cache: CacheId,
     subject: &str,
 ) -> Option<PushedPaths> {
+    if context.stays_silent(node).await {
+        return None;
+    }
     let mut pushed = PushedPaths::default();
     let mut after = None;
     for _ in 0..PAGES_MAX {

@@ -87,6 +87,9 @@ impl SoleCopyFindings {
 
 impl ServerKeepRequest {
     async fn send(self, wait: Duration) -> (String, ServerCopyState) {
+        if self.context.stays_silent(self.server).await {
+            return (self.name, ServerCopyState::Off);
+        }
         let round_trip = self.context.round_trip(&self.server);
         let limit = wait + (2 * round_trip).min(DELAY_MAX);
         let state = match timeout(limit, self.context.call(self.server, self.request)).await {

@@ -216,7 +216,7 @@ async fn query_members(
             StorePathHash::from_bytes(random())
         };
         let context = &cluster.context;
-        let reply = context.call(node, NixStoreQuery::Explain { cache, hash });
+        let reply = context.call_unless_silent(node, NixStoreQuery::Explain { cache, hash });
         let link = context.network.link(node);
         link.wait(TIMEOUT, reply).await.ok()?.ok()
     };

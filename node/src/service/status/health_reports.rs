@@ -43,6 +43,9 @@ pub(crate) async fn add_reports(services: &Arc<Services>, peers: &mut [PeerView]
             let report = context.call(node, ReadHealth).await.ok().flatten();
             services.health_reports.end_request(node, report);
         });
+        if cluster.context.is_silent(node) {
+            continue;
+        }
         let round_trip = Duration::from_millis(peer.rtt_ms.unwrap_or(0.0) as u64);
         replies.push(timeout((WAIT_MIN + 2 * round_trip).min(WAIT_MAX), request));
     }

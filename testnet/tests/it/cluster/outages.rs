@@ -115,6 +115,24 @@ fn doctor_says_that_a_holder_which_has_just_fallen_asleep_does_not_answer() {
     outcome.fails().prints("do not answer, and may be away");
 }
 
+#[test]
+fn doctor_names_a_member_that_is_known_to_be_silent_until_it_wakes() {
+    let cluster = ProcessCluster::joined_with_config(2, ONE_COPY);
+    let absent = format!("/nix/store/{:032}-absent", 0);
+    let doctor = || cluster[1].run(&["doctor", &absent]);
+    cluster[0].freeze();
+    let outcomes = [doctor(), doctor()];
+    cluster[0].thaw();
+    for outcome in outcomes {
+        outcome.fails().prints("could not be asked");
+    }
+    until("the member to be asked again", || {
+        let diagnosis: PathDiagnosis =
+            cluster[1].api_get(&format!("caches/main/diagnosis/{:032}", 0));
+        diagnosis.unasked.is_empty()
+    });
+}
+
 /// Pushes the cluster's only path to node 0. A node that knows it only from a query would not wait for its holder.
 fn push_to_the_holder(cluster: &ProcessCluster, name: &str, len: usize) -> String {
     let path = random_path(name, len);
