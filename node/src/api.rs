@@ -13,6 +13,7 @@
 //! POST   caches/{name}/key/import  KeyImport -> CacheView
 //! POST   caches/{name}/key/rotate  KeyRotate -> CacheView
 //! GET    caches/{name}/paths?after=<hash>&limit=<n>&elsewhere=<RemotePathMode> -> PathPage
+//! GET    caches/{name}/paths?of=<hash>,<hash>&closure=<bool> -> PathPage   the named paths, wherever they are stored
 //! POST   caches/{name}/remove  RemoveRequest -> RemoveReply
 //! POST   caches/{name}/pushed-by  PathsByPusherRequest -> PathsByPusherReply
 //! GET    caches/{name}/pushers        -> [KnownNode]     members, former ones, and all that have pushed

@@ -3,7 +3,7 @@
 //! A request is retried after a transient failure. `once()` forbids that where a repetition would do harm,
 //! `fail_fast()` shortens the time limits, and `without_timeout()` is for requests on which the node may work long.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use attic_node_core::api::admins::{
@@ -303,6 +303,30 @@ impl Client {
         let query = format!("?limit=1&elsewhere=list{}", after.unwrap_or_default());
         let first = self.paths(name, &query).await?.paths.pop();
         Ok(first.filter(|view| *view.info.path.hash() == hash))
+    }
+
+    /// Looks up many paths in few requests, and optionally their closures. `None` stands for a path that the cache does
+    /// not have. The result may lack any path, which then needs a request of its own, and may have others.
+    pub(crate) async fn named_paths(
+        &self,
+        name: &CacheName,
+        mut hashes: Vec<StorePathHash>,
+        with_closure: bool,
+    ) -> Result<BTreeMap<StorePathHash, Option<PathView>>> {
+        let mut known = BTreeMap::new();
+        while !hashes.is_empty() {
+            let batch = hashes.split_off(hashes.len().saturating_sub(HASHES_PER_URL));
+            let batch: Vec<String> = batch.iter().map(ToString::to_string).collect();
+            let list = batch.join(",");
+            let query = format!("?limit=1&elsewhere=list&closure={with_closure}&of={list}");
+            let page = self.paths(name, &query).await?;
+            known.extend(page.absent.into_iter().map(|hash| (hash, None)));
+            for view in page.paths {
+                known.insert(*view.info.path.hash(), Some(view));
+            }
+            hashes.retain(|hash| !known.contains_key(hash));
+        }
+        Ok(known)
     }
 
     /// Gets the reference count and expiry of each path.
@@ -721,6 +745,8 @@ fn segment(text: &str) -> String {
     segment
 }
 
+/// This keeps a request line below the 4 KiB that reverse proxies accept.
+const HASHES_PER_URL: usize = 100;
 /// A commit may be queued behind other large commits at the node.
 const COMMIT_WAIT_MAX: Duration = Duration::from_secs(600);
 /// Bytes of NAR per second that even a slow disk lets a node read and hash.

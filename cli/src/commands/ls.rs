@@ -149,6 +149,9 @@ async fn look_up(client: &Client, args: &LsArgs) -> Result<PathsByHash> {
     let mut seen: BTreeSet<_> = args.paths.iter().map(|path| path.hash).collect();
     let mut found = BTreeMap::new();
     let mut todo: Vec<_> = seen.iter().copied().collect();
+    let mut known = client
+        .named_paths(&args.cache, todo.clone(), args.closure)
+        .await?;
     let mut requests = JoinSet::new();
     loop {
         while requests.len() < REQUESTS_MAX
@@ -156,7 +159,13 @@ async fn look_up(client: &Client, args: &LsArgs) -> Result<PathsByHash> {
         {
             let client = client.clone();
             let cache = args.cache.clone();
-            requests.spawn(async move { client.path(&cache, hash).await });
+            let view = known.remove(&hash);
+            requests.spawn(async move {
+                match view {
+                    Some(view) => Ok(view),
+                    None => client.path(&cache, hash).await,
+                }
+            });
         }
         let Some(result) = requests.join_next().await else {
             return Ok(found);

@@ -24,7 +24,7 @@ pub struct AtticNarCompressions {
 /// Some paths of a cache, ordered by their hash part.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PathPage {
-    /// At most the requested number, and at most [`PATHS_PAGE_MAX`].
+    /// Unless the request names paths: at most the requested number, and at most [`PATHS_PAGE_MAX`].
     pub paths: Vec<PathView>,
     /// Set instead of `paths` if the request has [`PageProjection::Names`], which older nodes ignore.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -36,6 +36,10 @@ pub struct PathPage {
     /// unless the request has [`RemotePathMode`], which older nodes ignore.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub elsewhere: Option<u64>,
+    /// Only for a request that names paths with `of=`: those that the cache does not have. A path that is neither here
+    /// nor in `paths` must be requested by itself. Older nodes ignore `of=`, and send an ordinary page.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub absent: Vec<StorePathHash>,
 }
 
 /// How a [`PathPage`] treats the paths that this node does not store.

@@ -372,6 +372,10 @@ struct PageQuery {
     /// Whether the paths that only other members store are counted or listed.
     elsewhere: Option<RemotePathMode>,
     only: Option<PageProjection>,
+    /// Hashes with commas between them. These paths are listed instead of a page, with `closure` also their closures.
+    of: Option<String>,
+    #[serde(default)]
+    closure: bool,
 }
 
 async fn paths(
@@ -380,11 +384,24 @@ async fn paths(
     page: Query<PageQuery>,
 ) -> ApiResult<PathPage> {
     let cache = server.cache(&name)?;
+    let mut named = Vec::new();
+    if let Some(list) = &page.of {
+        for text in list.split(',') {
+            named.push(
+                text.parse::<StorePathHash>()
+                    .map_err(Failure::bad_request)?,
+            );
+        }
+    }
     server.services.store_downloads().await;
     let limit = page.limit.unwrap_or(usize::MAX).clamp(1, PATHS_PAGE_MAX);
     let page = blocking(move || {
         let listing = PathLister::new(&server.services, &cache);
-        listing.page(page.after, limit, page.elsewhere, page.only)
+        if named.is_empty() {
+            listing.page(page.after, limit, page.elsewhere, page.only)
+        } else {
+            listing.named(named, page.closure)
+        }
     });
     Ok(Json(page.await?))
 }

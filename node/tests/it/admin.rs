@@ -169,6 +169,37 @@ async fn a_rotated_key_signs_everything_beside_the_old_one() {
     assert!(!reply.text().contains("xyz"), "secrets are not repeated");
 }
 
+#[tokio::test]
+async fn one_request_lists_a_closure_and_what_the_cache_lacks_of_it() {
+    let node = TestNode::start().await;
+    let public = SamplePath::file("public", b"public");
+    let library = SamplePath::file("library", b"library").referring_to(&[&public]);
+    let program = SamplePath::file("program", b"program").referring_to(&[&library]);
+    let other = SamplePath::file("other", b"other");
+    for sample in [&library, &program, &other] {
+        node.publish("main", sample).await;
+    }
+    for (closure, mut listed, absent) in [
+        (false, vec![program.hash()], vec![]),
+        (
+            true,
+            vec![program.hash(), library.hash()],
+            vec![public.hash()],
+        ),
+    ] {
+        let route = format!("caches/main/paths?closure={closure}&of={}", program.hash());
+        let page: PathPage = node.api(Method::GET, &route).ok().await;
+        let hashes: Vec<_> = page
+            .paths
+            .iter()
+            .map(|view| *view.info.path.hash())
+            .collect();
+        listed.sort();
+        assert_eq!(hashes, listed);
+        assert_eq!(page.absent, absent);
+    }
+}
+
 /// List, remove, and pins that keep their closure.
 #[tokio::test]
 async fn paths_are_listed_and_removed_unless_pinned() {

@@ -10,7 +10,7 @@ use attic_store::record::PathRow;
 use attic_store::{PathInfo, StoreError, StorePathHash};
 
 use crate::api::{PageProjection, PathCopies, PathPage, PathView, RemotePathMode};
-use crate::caches::contents::{CacheContents, CachedPath};
+use crate::caches::contents::{CacheContents, CachedPath, closure};
 use crate::caches::{Cache, SharedCache};
 use crate::service::Services;
 use crate::service::cluster::Cluster;
@@ -18,6 +18,7 @@ use crate::service::cluster::Cluster;
 /// Lists one cache for one request.
 pub(crate) struct PathLister<'a> {
     services: &'a Services,
+    cache: &'a Cache,
     contents: CacheContents<'a>,
     shared: Option<(SharedCache, Arc<Cluster>)>,
     /// Caches the name of each holder and whether it is offline, which are slow to get.
@@ -28,6 +29,7 @@ impl<'a> PathLister<'a> {
     pub(crate) fn new(services: &'a Services, cache: &'a Cache) -> PathLister<'a> {
         PathLister {
             services,
+            cache,
             contents: services.local.contents(cache),
             shared: services.as_shared(cache),
             holders: RefCell::default(),
@@ -64,10 +66,7 @@ impl<'a> PathLister<'a> {
                 names.push(path.into_info().path);
                 continue;
             }
-            let view = match path {
-                CachedPath::Stored(row) => self.stored_view(row)?,
-                CachedPath::Announced(record) => self.announced_view(record),
-            };
+            let view = self.view(path)?;
             paths.push(PathView {
                 copies: lists_all.then(|| self.copies(&view.info, here)),
                 ..view
@@ -78,7 +77,54 @@ impl<'a> PathLister<'a> {
             names,
             next: page.next,
             elsewhere: remote_mode.and(Some(not_here)),
+            absent: Vec::new(),
         })
+    }
+
+    /// Lists the named paths with their copies, and optionally their closures. It leaves out rows that are damaged or
+    /// withheld, and all paths beyond [`NAMED_PATHS_MAX`].
+    pub(crate) fn named(
+        &self,
+        hashes: Vec<StorePathHash>,
+        with_closure: bool,
+    ) -> Result<PathPage, StoreError> {
+        let store = &self.services.local.store;
+        let mut paths = Vec::new();
+        let mut absent = Vec::new();
+        closure::<StoreError>(hashes, |hash| {
+            if paths.len() + absent.len() >= NAMED_PATHS_MAX {
+                return Ok(None);
+            }
+            let row = store.path(&self.cache.name, hash)?;
+            let here = row.is_some();
+            if !here && store.listed_path(&self.cache.name, hash)?.is_some() {
+                return Ok(None);
+            }
+            let Some(path) = self.contents.load_unverified(hash, row) else {
+                absent.push(*hash);
+                return Ok(None);
+            };
+            let mut view = self.view(path)?;
+            view.copies = Some(self.copies(&view.info, here));
+            let to_follow = with_closure.then(|| view.info.clone());
+            paths.push(view);
+            Ok(to_follow)
+        })?;
+        paths.sort_unstable_by_key(|view| *view.info.path.hash());
+        Ok(PathPage {
+            paths,
+            names: Vec::new(),
+            next: None,
+            elsewhere: None,
+            absent,
+        })
+    }
+
+    fn view(&self, path: CachedPath) -> Result<PathView, StoreError> {
+        match path {
+            CachedPath::Stored(row) => self.stored_view(row),
+            CachedPath::Announced(record) => Ok(self.announced_view(record)),
+        }
     }
 
     fn stored_view(&self, row: PathRow) -> Result<PathView, StoreError> {
@@ -140,3 +186,6 @@ impl<'a> PathLister<'a> {
         copies
     }
 }
+
+/// This exceeds the closure of a large system.
+const NAMED_PATHS_MAX: usize = 16_384;
