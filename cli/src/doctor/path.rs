@@ -6,7 +6,7 @@
 //!
 //! Fetching a path or its narinfo renews it, which delays its expiry, so `--dry-run` fetches neither.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::{fs, mem};
 
@@ -22,7 +22,8 @@ use attic_node_core::auto_push::policy::attributes::NoPackageReason;
 use attic_node_core::auto_push::policy::packages_only;
 use attic_store::derivation::allows_substitutes;
 use attic_store::narinfo::NarInfo;
-use attic_store::{PathInfo, StoreDir, StorePath};
+use attic_store::{PathInfo, StoreDir, StorePath, StorePathHash};
+use futures::future::join_all;
 
 use crate::client::Client;
 use crate::doctor::nix::enable_cache_hint;
@@ -60,6 +61,9 @@ pub(crate) struct RequestedPath {
     /// The flake output that the user named, if any.
     pub(crate) flake: Option<String>,
 }
+
+/// The cache that serves a path, or else each cache's diagnosis of it.
+type PathLookup<'a> = Result<(&'a CacheView, ServedPath), Vec<PathDiagnosis>>;
 
 impl RequestedPath {
     /// The requested outputs of a derivation, or else the path itself.
@@ -208,7 +212,8 @@ impl<'a> PathDiagnoser<'a> {
                         problems.push(not_served_to_this_client(path));
                         return Ok((Vec::new(), problems));
                     }
-                    let missing = self.missing_references(path, references(path), needed_paths);
+                    let missing =
+                        self.missing_references(path, None, references(path), needed_paths);
                     problems.extend(missing.await?);
                     let finding = format!(
                         "This machine offers {} to other members, through \"{}\"",
@@ -259,7 +264,10 @@ impl<'a> PathDiagnoser<'a> {
         let mut problems = Vec::from_iter(self.never_substituted(path, derivation));
         problems.extend(self.check_signatures(cache, &served.info).await);
         let needed = served.info.references.iter().cloned().collect();
-        problems.extend(self.missing_references(path, needed, needed_paths).await?);
+        problems.extend(
+            self.missing_references(path, Some(cache), needed, needed_paths)
+                .await?,
+        );
         if let Some(settings) = self.settings
             && let Some(substituter) = substituter(self.client.endpoint(), cache)
             && !settings.has_substituter(&substituter.url)
@@ -312,15 +320,14 @@ impl<'a> PathDiagnoser<'a> {
             "Each machine makes {} itself, since a shell may hold secrets",
             path.name()
         );
-        let problems = self.missing_references(path, tools, needed_paths).await?;
+        let problems = self
+            .missing_references(path, None, tools, needed_paths)
+            .await?;
         Ok((vec![finding], problems))
     }
 
     /// Returns the first cache that serves the path, or else each cache's diagnosis of it.
-    async fn find_serving_cache(
-        &self,
-        path: &StorePath,
-    ) -> Result<Result<(&'a CacheView, ServedPath), Vec<PathDiagnosis>>> {
+    async fn find_serving_cache(&self, path: &StorePath) -> Result<PathLookup<'a>> {
         let mut diagnoses = Vec::new();
         for cache in self.caches {
             let mut diagnosis = match self.viewer.diagnosis(&cache.name, path.hash()).await {
@@ -577,32 +584,95 @@ impl<'a> PathDiagnoser<'a> {
         Some(Error.of(title, key_names.join(", "), hint))
     }
 
+    /// Returns the paths of the closures of `roots` that `cache` stores on the node's disk, which need no diagnosis.
+    async fn stored_closure(
+        &self,
+        cache: &'a CacheView,
+        roots: &[StorePath],
+    ) -> BTreeMap<StorePathHash, (&'a CacheView, ServedPath)> {
+        let hashes = roots.iter().map(|path| *path.hash()).collect();
+        // If the user may not list the cache, each path is looked up by itself.
+        let listed = self.viewer.named_paths(&cache.name, hashes, true).await;
+        let mut stored = BTreeMap::new();
+        for view in listed.unwrap_or_default().into_values().flatten() {
+            if view.copies.is_some_and(|copies| copies.here) {
+                let hash = *view.info.path.hash();
+                stored.insert(hash, (cache, ServedPath::new("the node", view.info)));
+            }
+        }
+        stored
+    }
+
+    /// Looks up the references in `todo` and their closures, first on the disk of `root_cache` or of the first cache.
+    async fn look_up_references(
+        &self,
+        root: &StorePath,
+        root_cache: Option<&'a CacheView>,
+        mut todo: Vec<StorePath>,
+    ) -> Result<Vec<(StorePath, PathLookup<'a>)>> {
+        // On the machine that built `root`, all references are checked, since other machines need them all.
+        let is_root_here = is_here(root);
+        let is_needed = |path: &StorePath| path != root && (is_root_here || !is_here(path));
+        todo.retain(is_needed);
+        let mut stored = match root_cache.or(self.caches.first().copied()) {
+            Some(cache) => self.stored_closure(cache, &todo).await,
+            None => BTreeMap::new(),
+        };
+        let mut seen = BTreeSet::new();
+        let mut lookups = Vec::new();
+        while !todo.is_empty() {
+            let mut batch = Vec::new();
+            while batch.len() < DIAGNOSES_AT_ONCE
+                && let Some(path) = todo.pop()
+            {
+                if !seen.insert(path.clone()) || !is_needed(&path) {
+                    continue;
+                }
+                let on_disk = stored.remove(path.hash());
+                batch.push(async move {
+                    let found = match on_disk {
+                        Some(found) => Ok(Ok(found)),
+                        None => self.find_serving_cache(&path).await,
+                    };
+                    (path, found)
+                });
+            }
+            for (path, found) in join_all(batch).await {
+                let found = found?;
+                match &found {
+                    Ok((_, served)) => todo.extend(served.info.references.iter().cloned()),
+                    Err(diagnoses)
+                        if self.offering_cache(diagnoses).is_some() && is_here(&path) =>
+                    {
+                        todo.extend(references(&path));
+                    }
+                    Err(_) => {}
+                }
+                lookups.push((path, found));
+            }
+        }
+        Ok(lookups)
+    }
+
     /// Checks the references in `todo` and their closures: Nix substitutes a path only if it can get all of them.
     async fn missing_references(
         &self,
         root: &StorePath,
-        mut todo: Vec<StorePath>,
+        root_cache: Option<&'a CacheView>,
+        todo: Vec<StorePath>,
         needed_paths: &mut PathsToFetch<'a>,
     ) -> Result<Vec<Problem>> {
-        let mut seen = BTreeSet::from([root.clone()]);
         // A missing reference with a known cause gets its own problem. The others are summed up: `sources` are source
         // files and downloads that a Nix store withholds, and `elsewhere` must come from another substituter.
         let mut problems = Vec::new();
         let mut elsewhere = Vec::new();
         let mut sources = Vec::new();
-        // On the machine that built `root`, all references are checked, since other machines need them all.
-        let is_needed = |path: &StorePath| is_here(root) || !is_here(path);
-        while let Some(path) = todo.pop() {
-            if !seen.insert(path.clone()) || !is_needed(&path) {
-                continue;
-            }
-            let found = self.find_serving_cache(&path).await?;
+        for (path, found) in self.look_up_references(root, root_cache, todo).await? {
             if found.is_err() && !is_here(&path) {
                 needed_paths.unserved.push(path.clone());
             }
             match found {
                 Ok((cache, served)) => {
-                    todo.extend(served.info.references.iter().cloned());
                     if !is_here(&path) {
                         if problems.len() < NAMED_MAX {
                             problems.extend(self.check_signatures(cache, &served.info).await);
@@ -611,9 +681,7 @@ impl<'a> PathDiagnoser<'a> {
                     }
                 }
                 Err(diagnoses) if self.offering_cache(&diagnoses).is_some() => {
-                    if is_here(&path) {
-                        todo.extend(references(&path));
-                    } else {
+                    if !is_here(&path) {
                         problems.push(not_served_to_this_client(&path));
                     }
                 }
@@ -917,4 +985,6 @@ fn is_here(path: &StorePath) -> bool {
     Path::new(&full_path(path)).symlink_metadata().is_ok()
 }
 
+/// A diagnosis may wait for members and upstreams, so several run together.
+const DIAGNOSES_AT_ONCE: usize = 32;
 const NODES_MACHINE: &str = "the node's machine";
