@@ -246,6 +246,8 @@ async fn dispatch(
     }
     let route = match path.strip_prefix('/') {
         Some(path) if path.starts_with("_api/") => Route::Attic,
+        // Copies yield to pushes, so a client that only waits for copies must not count as one.
+        Some("_node/v1/push/copies") => Route::Admin,
         Some(path) if path.starts_with("_node/v1/push") => Route::Push,
         Some(path) if path.starts_with("_node/") => Route::Admin,
         Some(name) if name.is_empty() || RESERVED.contains(&name) => Route::Probe,

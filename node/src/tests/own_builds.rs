@@ -84,6 +84,19 @@ async fn a_node_that_wants_no_copies_has_no_line_and_refuses_to_wait() {
     assert_eq!(own_builds_status(&laptop), None);
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_client_that_waits_for_copies_does_not_make_them_yield() {
+    let laptop = TestMember::with(&[TWO_COPIES]).await;
+    let other = TestMember::with(&[TWO_COPIES]).await;
+    laptop.admit(&other, "*", &[]).await;
+    let metrics = &laptop.services.local.metrics;
+    let before = metrics.client_requests();
+    let query = json!({ "cache": "main", "paths": [] });
+    // The query is refused until the other member counts as one that takes copies.
+    let _ = laptop.try_post("/push/copies", query).await;
+    assert_eq!(metrics.client_requests(), before);
+}
+
 /// A laptop that has admitted a colleague and the server "nas", which gets these settings.
 async fn office(settings: &[(&'static str, &str)]) -> [TestMember; 3] {
     let laptop = TestMember::with(&[TWO_COPIES]).await;
