@@ -1,6 +1,7 @@
 //! Small building blocks that know nothing about the node.
 
 pub(crate) mod access_key;
+pub(crate) mod batcher;
 pub mod clock;
 pub mod decode;
 pub(crate) mod encode;

@@ -238,34 +238,62 @@ impl Publisher {
         cache: &Cache,
         info: PathInfo,
         (times, push): (PushAndUseTimes, Option<&PushAttribution>),
-        replaces: impl FnOnce(&PathRow) -> bool,
+        replaces: impl Fn(&PathRow) -> bool,
     ) -> Result<bool, PublishError> {
-        let hash = *info.path.hash();
+        let mut kept = self.keep_all(cache, vec![(info, times)], push, |old, _| replaces(old));
+        kept.pop().expect("each copy has a result")
+    }
+
+    /// Works like [`Self::keep`] for many paths, with one commit. Results are in the order of `copies`, and a path that
+    /// fails its checks does not affect the others. `replaces` gets the stored version and the new one.
+    pub(crate) fn keep_all(
+        &self,
+        cache: &Cache,
+        copies: Vec<(PathInfo, PushAndUseTimes)>,
+        push: Option<&PushAttribution>,
+        mut replaces: impl FnMut(&PathRow, &PathInfo) -> bool,
+    ) -> Vec<Result<bool, PublishError>> {
+        let hashes: Vec<_> = copies.iter().map(|(info, _)| *info.path.hash()).collect();
         let outcome = cache.lifecycle.while_alive(|| {
-            let _locks = cache.lifecycle.paths.lock(&[hash]);
-            let old = self.store.path(&cache.name, &hash)?;
-            if let Some(old) = &old
-                && old.info.nar_hash != info.nar_hash
-                && !replaces(old)
+            let _locks = cache.lifecycle.paths.lock(&hashes);
+            let mut seen = BTreeSet::new();
+            let mut rows = Vec::new();
+            let check = |(info, times): (PathInfo, PushAndUseTimes)| {
+                if !seen.insert(*info.path.hash()) {
+                    return Err(PublishError::Duplicate);
+                }
+                let old = self.store.path(&cache.name, info.path.hash())?;
+                if let Some(old) = &old
+                    && old.info.nar_hash != info.nar_hash
+                    && !replaces(old, &info)
+                {
+                    return Ok(false);
+                }
+                let CheckedRow {
+                    mut row,
+                    needs_write,
+                } = self.check_and_sign(cache, info, PathArrival::Pushed, times.pushed_at)?;
+                let has_new_pushers = self.update_pushers(cache, &mut row, push, false);
+                // The store counts `published_at` as a use, so the copy takes over the path's time of last use.
+                row.published_at = times.used_at;
+                if let Some(old) = old {
+                    row.published_at = row.published_at.max(old.published_at);
+                    row.pushed_at = row.pushed_at.max(old.pushed_at);
+                }
+                if needs_write || has_new_pushers {
+                    rows.push(row);
+                }
+                Ok(needs_write)
+            };
+            let mut kept: Vec<Result<bool, PublishError>> = copies.into_iter().map(check).collect();
+            if !rows.is_empty()
+                && let Err(error) = self.commit(cache, rows, PathArrival::Pushed)
             {
-                return Ok(false);
+                kept.fill(Err(error));
             }
-            let checked = self.check_and_sign(cache, info, PathArrival::Pushed, times.pushed_at)?;
-            let needs_write = checked.needs_write;
-            let mut row = checked.row;
-            let has_new_pushers = self.update_pushers(cache, &mut row, push, false);
-            // The store counts `published_at` as a use, so the copy takes over the path's time of last use.
-            row.published_at = times.used_at;
-            if let Some(old) = old {
-                row.published_at = row.published_at.max(old.published_at);
-                row.pushed_at = row.pushed_at.max(old.pushed_at);
-            }
-            if needs_write || has_new_pushers {
-                self.commit(cache, vec![row], PathArrival::Pushed)?;
-            }
-            Ok(needs_write)
+            kept
         });
-        outcome.unwrap_or(Err(PublishError::CacheGone))
+        outcome.unwrap_or_else(|| vec![Err(PublishError::CacheGone); hashes.len()])
     }
 
     /// Replaces the signatures of a stored copy with those in the cluster's record. Any others were dropped, or came

@@ -33,6 +33,7 @@ use crate::fetch::download::active::{Download, PassThroughWindow};
 use crate::fetch::download::block::SharedBlockStorage;
 use crate::fetch::download::error::DownloadError;
 use crate::fetch::download::handle::DownloadHandle;
+use crate::fetch::download::publish::ReplicaBatcher;
 use crate::fetch::download::remote::RemoteNar;
 use crate::fetch::download::spec::{DownloadKey, DownloadPurpose, DownloadSpec, WithheldBytes};
 use crate::fetch::download::store_queue::StoreQueue;
@@ -66,8 +67,9 @@ pub(crate) struct Downloads {
     table: Mutex<DownloadTable>,
     storage: Arc<SharedBlockStorage>,
     store_queue: StoreQueue,
-    /// Limits concurrent publications. Each blocks a pool thread on the log's writer, which needs a free thread itself.
+    /// Limits concurrent publications. Each may block a pool thread on the log's writer, which needs a free one itself.
     publish_permits: Semaphore,
+    replicas: ReplicaBatcher,
     /// Limits the memory of all pass-throughs together, with one permit for each byte.
     pass_through_memory: Arc<Semaphore>,
     /// Wakes the clients that wait because their source has too many transfers.
@@ -91,6 +93,7 @@ impl Downloads {
             storage: Arc::new(storage),
             store_queue: StoreQueue::new(stop.clone()),
             publish_permits: Semaphore::new(PUBLISHING_MAX),
+            replicas: ReplicaBatcher::new(),
             pass_through_memory: Arc::new(Semaphore::new(PASS_THROUGH_MEMORY_MAX)),
             transfer_ended: Notify::new(),
             tasks: TaskTracker::new(),
@@ -453,7 +456,7 @@ impl DownloadTask {
                 let permit = downloads.publish_permits.acquire();
                 let permit = downloads.stop.run_until_cancelled(permit);
                 let _permit = permit.await.ok_or(DownloadError::Cancelled)?;
-                publication.publish().await;
+                publication.publish(&downloads.replicas).await;
             }
         }
     }

@@ -52,6 +52,27 @@ async fn a_stored_path_is_a_namesake_before_it_is_announced() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_copy_that_fails_its_checks_does_not_hold_back_its_batch() {
+    let member = TestMember::start().await;
+    let stored = member.publish_by("main", 1, vec![1], |services, cache, info| {
+        let times = PushAndUseTimes {
+            pushed_at: unix_now(),
+            used_at: unix_now(),
+        };
+        let mut wrong = info.clone();
+        wrong.path = path(2);
+        wrong.nar_size += 1;
+        let copies = vec![(wrong, times), (info, times)];
+        let publisher = &services.local.publisher;
+        let kept = publisher.keep_all(cache, copies, None, |_, _| true);
+        assert!(matches!(kept[..], [Err(_), Ok(true)]), "{kept:?}");
+    });
+    stored.await;
+    assert!(member.row("main", &hash(1)).is_some());
+    assert!(member.row("main", &hash(2)).is_none());
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_withheld_path_still_has_its_references_and_its_last_use() {
     let member = TestMember::start().await;
     publish(&member, 1, &[]).await;

@@ -3,11 +3,13 @@
 //! Path records reach this node's `view` of the cluster by gossip. The `finder` can get a record sooner by querying a
 //! peer. The `planner` makes the stored paths follow the records, and so deletes a path that has none.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use attic_p2p::directory::PathStatus;
+use attic_p2p::ids::CacheId;
 use attic_p2p::record::{NarTag, PathRecord};
-use attic_store::PathInfo;
+use attic_store::{PathInfo, StorePath};
 
 use crate::caches::publish::{PathArrival, Publisher, PushAndUseTimes};
 use crate::caches::publish_error::PublishError;
@@ -16,6 +18,7 @@ use crate::cluster::context::ClusterContext;
 use crate::cluster::log_writer::HasLogWriter;
 use crate::cluster::member::Member;
 use crate::cluster::network::path_version::PathVersion;
+use crate::sys::batcher::Batcher;
 use crate::sys::log::chain;
 use crate::sys::task::blocking;
 
@@ -38,62 +41,134 @@ pub(crate) enum PublicationKind {
     },
 }
 
+/// Joins the replicas for one cache, named by its `serial` and its id, so that they share a commit and a log record.
+pub(super) type ReplicaBatcher = Batcher<(u32, CacheId), DownloadedReplica, ()>;
+
+pub(super) struct DownloadedReplica {
+    record: Arc<PathRecord>,
+    info: PathInfo,
+    used_at: u64,
+}
+
 impl PathToPublish {
     /// Publishes the path. A failure is only logged, because the NAR was served and can be downloaded again.
-    pub(super) async fn publish(self) {
+    pub(super) async fn publish(self, batcher: &ReplicaBatcher) {
         let Self { cache, info, kind } = self;
-        let path = info.path.clone();
-        let name = cache.name.clone();
-        let published = match kind {
+        match kind {
             PublicationKind::New(publisher, arrival) => {
-                let added = blocking(move || publisher.publish(&cache, vec![info], arrival, None));
-                added.await.into_iter().collect()
+                let add = move || {
+                    let path = info.path.clone();
+                    let mut added = publisher.publish(&cache, vec![info], arrival, None);
+                    if let Some(Err(error)) = added.pop() {
+                        log_unpublished(&cache, &path, &error);
+                    }
+                };
+                blocking(add).await;
             }
             PublicationKind::Replica {
                 record,
                 used_at,
                 member,
             } => {
-                let add =
-                    move |member: &Member| add_replica(member, &cache, &record, info, used_at);
-                member.blocking(add).await
+                let Some(cache) = SharedCache::from_cache(&cache) else {
+                    return;
+                };
+                let key = (cache.serial, cache.id);
+                let replica = DownloadedReplica {
+                    record,
+                    info,
+                    used_at,
+                };
+                let add = move |replicas: Vec<DownloadedReplica>| async move {
+                    let add = move |member: &Member| add_replicas(member, &cache, replicas);
+                    member.blocking(add).await;
+                };
+                batcher.run(key, replica, add).await;
             }
-        };
-        let Err(error) = published else { return };
-        let cause = chain(&error);
-        if let PublishError::NoKey(_) | PublishError::Excluded(_) | PublishError::Quota(..) = error
-        {
-            tracing::debug!(%path, cache = %name, cause, "keep downloaded path");
-        } else {
-            tracing::warn!(%path, cache = %name, cause, "keep downloaded path");
         }
     }
 }
 
-/// Makes this node a holder of a path, unless the path was removed meanwhile or the node has left its cluster.
-/// This blocks on the disk.
-fn add_replica(
-    member: &Member,
-    cache: &Arc<Cache>,
-    record: &PathRecord,
-    info: PathInfo,
-    used_at: u64,
-) -> Result<(), PublishError> {
-    let ClusterContext {
-        view, local, log, ..
-    } = &member.context;
-    let planner = &member.planner;
-    let Some(cache) = &SharedCache::from_cache(cache) else {
-        return Ok(());
-    };
+fn log_unpublished(cache: &Cache, path: &StorePath, error: &PublishError) {
+    let cause = chain(error);
+    if let PublishError::NoKey(_)
+    | PublishError::Excluded(_)
+    | PublishError::Quota(..)
+    | PublishError::Duplicate = error
+    {
+        tracing::debug!(%path, cache = %cache.name, cause, "keep downloaded path");
+    } else {
+        tracing::warn!(%path, cache = %cache.name, cause, "keep downloaded path");
+    }
+}
+
+/// Makes this node a holder of paths, and logs those that fail. This blocks on the disk.
+fn add_replicas(member: &Member, cache: &SharedCache, replicas: Vec<DownloadedReplica>) {
+    let ClusterContext { view, local, .. } = &member.context;
     let id = cache.id;
+    let mut records = Vec::new();
+    let mut copies = Vec::new();
+    for replica in replicas {
+        if admit_replica(member, id, &replica.record) {
+            let times = PushAndUseTimes {
+                pushed_at: replica.record.pushed_at().0,
+                used_at: replica.used_at,
+            };
+            copies.push((replica.info, times));
+            records.push(replica.record);
+        }
+    }
+    let mut replaced = BTreeMap::new();
+    // `keep_all` stores the paths, with no push of this node (`None`). The closure lets one replace another stored
+    // version only if this node is not about to announce that one, and the cluster's records prefer the new one.
+    let kept = local.publisher.keep_all(cache, copies, None, |other, new| {
+        let hash = new.path.hash();
+        replaced.insert(*hash, other.clone());
+        !member.announcer.is_pending(id, hash)
+            && view
+                .path(id, hash)
+                .is_some_and(|winner| winner.info.nar_hash == new.nar_hash)
+    });
+    let mut hashes = Vec::new();
+    let mut new_nars = Vec::new();
+    for (record, is_new) in records.iter().zip(kept) {
+        let path = &record.info.path;
+        match is_new {
+            Ok(true) => {
+                let version = PathVersion::of(&record.info);
+                new_nars.push(version.nar);
+                // If this node has promised the cluster to keep the old version, that promise now covers the new one.
+                if let Some(old) = replaced.remove(path.hash())
+                    && let Err(error) = member.promises.transfer_promise(cache, old, version)
+                {
+                    log_unpublished(cache, path, &PublishError::from(error));
+                }
+            }
+            Ok(false) => {}
+            Err(error) => {
+                log_unpublished(cache, path, &error);
+                continue;
+            }
+        }
+        hashes.push(*path.hash());
+    }
+    member.announcer.announce_nars(cache, &new_nars);
+    // A removal or new signatures that arrived during a download found no stored path, so they are applied now.
+    member.planner.plan_changed_paths(id, &hashes);
+}
+
+/// Prepares the planner for a replica. Returns false if the path was removed meanwhile, or the node has left its
+/// cluster.
+fn admit_replica(member: &Member, id: CacheId, record: &PathRecord) -> bool {
+    let ClusterContext { view, log, .. } = &member.context;
+    let planner = &member.planner;
     let hash = record.info.path.hash();
     let nar = &record.info.nar_hash;
     let is_reported = member.finder.was_found_by_query(record);
     let current = view.version(id, hash, NarTag::of(nar));
     let is_announced = current.is_some_and(|current| current.info.nar_hash == *nar);
     if !(is_announced || is_reported) || log.has_stopped() {
-        return Ok(());
+        return false;
     }
     if !is_announced {
         // Only a query has found the record, so the planner must spare the path until gossip brings it. The wait ends
@@ -104,30 +179,5 @@ fn add_replica(
             planner.expected_records.remove(&(id, *hash));
         }
     }
-    let times = PushAndUseTimes {
-        pushed_at: record.pushed_at().0,
-        used_at,
-    };
-    let mut replaced = None;
-    // `keep` stores the path, with no push of this node (`None`). The closure lets it replace another stored version
-    // only if this node is not about to announce that one, and the cluster's records prefer the new one.
-    let is_new = local.publisher.keep(cache, info, (times, None), |other| {
-        replaced = Some(other.clone());
-        !member.announcer.is_pending(id, hash)
-            && view
-                .path(id, hash)
-                .is_some_and(|winner| winner.info.nar_hash == *nar)
-    })?;
-    if is_new {
-        member.announcer.announce_nar(cache, nar);
-        if let Some(replaced) = replaced {
-            // If this node has promised the cluster to keep the old version, that promise now covers the new one.
-            member
-                .promises
-                .transfer_promise(cache, replaced, PathVersion::of(&record.info))?;
-        }
-    }
-    // A removal or new signatures that arrived during the download found no stored path, so they are applied now.
-    planner.plan_changed_paths(id, &[*hash]);
-    Ok(())
+    true
 }

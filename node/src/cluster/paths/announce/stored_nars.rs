@@ -12,8 +12,14 @@ use crate::cluster::paths::announce::PathAnnouncer;
 impl PathAnnouncer {
     /// Announces to the cache's readers that this node has a NAR.
     pub(crate) fn announce_nar(&self, cache: &SharedCache, nar: &NarHash) {
-        let record = Record::Have(vec![NarTag::of(nar)]);
-        self.context.log.append_for(cache, vec![record]).detach();
+        self.announce_nars(cache, &[NarTag::of(nar)]);
+    }
+
+    pub(crate) fn announce_nars(&self, cache: &SharedCache, nars: &[NarTag]) {
+        let records = nars.chunks(TAGS_MAX).map(Vec::from).map(Record::Have);
+        for record in records {
+            self.context.log.append_for(cache, vec![record]).detach();
+        }
     }
 
     /// Compares the store with this node's earlier announcements, and announces the NARs that were added or lost.
