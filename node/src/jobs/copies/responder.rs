@@ -29,6 +29,7 @@ use crate::cluster::paths::promises::capacity::ReservationKind;
 use crate::cluster::replica::change_error::log_failure;
 use crate::fetch::source::cluster_path::ClusterPathFetcher;
 use crate::jobs::copies::eviction::is_safe_elsewhere;
+use crate::sys::batcher::Batcher;
 use crate::sys::expiring_map::{ExpiringMap, expiring_map};
 
 /// Replies to the keep requests of other members, and of this node's own repairs. It replies `Promised` only once the
@@ -37,6 +38,9 @@ pub(crate) struct PromiseResponder {
     member: Arc<Member>,
     paths: Arc<ClusterPathFetcher>,
     state: Mutex<ResponderState>,
+    /// Joins the versions whose fetch or check has ended, so that they share a sync of the logs and a record. The
+    /// outcome lists those that were promised.
+    finished: Batcher<CacheId, PathVersion, Arc<[PathVersion]>>,
 }
 
 struct ResponderState {
@@ -92,6 +96,7 @@ impl PromiseResponder {
             member,
             paths,
             state: Mutex::new(state),
+            finished: Batcher::new(),
         }
     }
 
@@ -419,6 +424,7 @@ impl CopyInProgress {
             member,
             paths,
             state,
+            ..
         } = &*self.responder;
         let Ok(permit) = paths.copy_permits.acquire().await else {
             return;
@@ -451,10 +457,16 @@ impl CopyInProgress {
     }
 
     async fn promise(&self, cache: SharedCache) -> bool {
-        let version = self.version;
-        let responder = &self.responder;
-        let promised = responder.blocking(move |responder| responder.promise(&cache, &[version]));
-        log_failure(promised.await).is_some_and(|(given, _)| !given.is_empty())
+        let responder = Arc::clone(&self.responder);
+        let promise_all = move |versions: Vec<PathVersion>| async move {
+            let promised =
+                responder.blocking(move |responder| responder.promise(&cache, &versions));
+            let given = log_failure(promised.await).map(|(given, _)| given);
+            Arc::<[PathVersion]>::from(given.unwrap_or_default())
+        };
+        let finished = &self.responder.finished;
+        let given = finished.run(self.id, self.version, promise_all).await;
+        given.is_some_and(|given| given.contains(&self.version))
     }
 }
 
