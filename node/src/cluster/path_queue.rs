@@ -37,9 +37,9 @@ impl PathQueue {
     /// Adds a path that only needs more copies. Paths that were not just pushed come in bulk, so they have a lower
     /// limit and cannot delay a push. Paths above the limit are left to the sweep.
     pub(crate) fn add_for_copies(&self, path: PathKey, cause: AnnounceCause) {
-        let len_max = match cause {
-            AnnounceCause::Pushed => PUSHED_MAX,
-            AnnounceCause::Repeated => REPEATED_MAX,
+        let (len_max, delay) = match cause {
+            AnnounceCause::Pushed => (PUSHED_MAX, PUSH_DELAY),
+            AnnounceCause::Repeated => (REPEATED_MAX, GOSSIP_DELAY),
         };
         if self.paths.untried_count() >= len_max {
             self.request_sweep(SweepDepth::Copies);
@@ -50,7 +50,7 @@ impl PathQueue {
             Some(first) if cause == AnnounceCause::Pushed && first.elapsed() > GOSSIP_DELAY => {
                 first - Duration::from_nanos(1)
             }
-            Some(_) | None => Instant::now() + GOSSIP_DELAY,
+            Some(_) | None => Instant::now() + delay,
         };
         self.paths.add_at(path, due);
     }
@@ -77,6 +77,8 @@ const PUSHED_MAX: usize = if cfg!(test) { 8 } else { 4096 };
 const REPEATED_MAX: usize = PUSHED_MAX / 8;
 /// A request for a copy waits this long, so that the path's record reaches the members first.
 const GOSSIP_DELAY: Duration = Duration::from_millis(250);
+/// A push waits less, because a user may wait for its copy. A member that lacks the record then queries its peers.
+const PUSH_DELAY: Duration = Duration::from_millis(50);
 
 #[cfg(test)]
 mod tests {
