@@ -1,6 +1,6 @@
 //! Sends this node's requests to other members of the cluster.
 //!
-//! - `finder` looks up paths. `startup_sync` and `push_notices` tell it how long to wait before it reports a miss.
+//! - `finder` looks up paths. `startup_sync` and `push_notices` tell it when it may report a miss.
 //! - `pull` streams a NAR from a peer, `blobs` fetches build logs and realisations, `bucket_delegate` finds a member
 //!   that reads the S3 bucket for this node, and `delta_bases` chooses an older NAR to transfer a difference against.
 //! - `remote_signing` and `countersign` get signatures from a member that has a cache's key.

@@ -252,6 +252,12 @@ impl Downloads {
         self.store_verified(is_selected_spec, FLUSH_MAX).await;
     }
 
+    /// Returns whether there is any NAR for [`flush`](Self::flush) to store.
+    pub(crate) fn has_unstored(&self) -> bool {
+        let is_kept = |spec: &DownloadSpec| self.storage.is_kept(spec);
+        !self.table.lock().waiting_to_be_stored(is_kept).is_empty()
+    }
+
     /// Callers take the generation before a lookup in the store, and pass it to [`Downloads::may_be_stored_since`].
     pub(crate) fn generation(&self) -> SpoolGeneration {
         SpoolGeneration(self.table.lock().ended_count)

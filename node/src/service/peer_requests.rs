@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use attic_p2p::fetch::SourceTier;
 use attic_p2p::ids::NodeId;
 use attic_p2p::membership::hello::AdmissionRefusal;
 use attic_p2p::membership::ticket::{Ticket, TicketKind};
@@ -74,8 +75,24 @@ pub(crate) async fn respond(
         PeerQuery::Health => {
             health_reports::reply_to_admin(services, &cluster.context, from).await?
         }
+        // The sender skips this node in lookups of unknown paths, until `Pushing` tells it that new paths arrive here.
+        PeerQuery::WatchPushes => {
+            let has_pushed = cluster.member.notices.add_watcher(from);
+            PeerReply::WatchPushes(
+                has_pushed || has_paths_ahead_of_gossip(services, &cluster, from),
+            )
+        }
         query => blocking(move || respond_blocking(&cluster, from, query)).await?,
     })
+}
+
+/// Returns whether a near watcher may not know of a path that no notice covers, such as one from an upstream, or one
+/// that waits for the log. A distant watcher waits for gossip, since querying this node would slow all its misses.
+fn has_paths_ahead_of_gossip(services: &Services, cluster: &Cluster, watcher: NodeId) -> bool {
+    let is_near = cluster.context.tier(&watcher) == Some(SourceTier::Lan);
+    // A path passes from the downloads to the announcer, so this order overlooks none.
+    is_near
+        && (services.resolver.downloads.has_unstored() || cluster.member.announcer.has_new_paths())
 }
 
 fn respond_blocking(cluster: &Arc<Cluster>, from: NodeId, query: PeerQuery) -> Option<PeerReply> {
@@ -126,10 +143,6 @@ fn respond_blocking(cluster: &Arc<Cluster>, from: NodeId, query: PeerQuery) -> O
         PeerQuery::FindPrivate(hashes) => Some(PeerReply::FindPrivate(
             context.private_paths_for(from, &hashes),
         )),
-        // The sender skips this node in lookups of unknown paths, until `Pushing` tells it that new paths arrive here.
-        PeerQuery::WatchPushes => Some(PeerReply::WatchPushes(
-            cluster.member.notices.add_watcher(from),
-        )),
         PeerQuery::Pushing => {
             cluster.member.notices.receive_notice(from);
             Some(PeerReply::Pushing)
@@ -161,6 +174,7 @@ fn respond_blocking(cluster: &Arc<Cluster>, from: NodeId, query: PeerQuery) -> O
         | PeerQuery::Sign(_)
         | PeerQuery::Store(_)
         | PeerQuery::Sync(_)
+        | PeerQuery::WatchPushes
         | PeerQuery::Health => None,
     }
 }

@@ -193,7 +193,7 @@ impl Push {
         Publication { nar_sizes, state }
     }
 
-    /// Returns the result for each path, in input order, and counts it. Distant members are told of the push, so that
+    /// Returns the result for each path, in input order, and counts it. Watching members are told of the push, so that
     /// their lookups need not wait for gossip. If the future is dropped, signing goes on.
     async fn finish(
         &self,

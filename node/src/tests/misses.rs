@@ -11,9 +11,12 @@ use attic_p2p::progress::QUOTA_BYTES;
 use attic_store::{Store, StoreOptions, StorePathHash};
 use futures::future::BoxFuture;
 use serde_json::json;
+use tokio::task::yield_now;
 use tokio::time::{Instant, timeout};
 
 use crate::api::diagnosis::MissReason;
+use crate::cluster::network::query::PeerQuery;
+use crate::cluster::network::request::WatchPushes;
 use crate::fetch::download::active::Download;
 use crate::fetch::download::error::DownloadError;
 use crate::fetch::download::remote::{NarTransfer, RemoteNar};
@@ -108,6 +111,54 @@ async fn a_lookup_is_repeated_while_the_cluster_starts() {
     member.services.resolver.cluster.set_starting();
     let starting = Miss::NotYet(MissReason::Starting);
     assert_eq!(miss(&member, numbered_hash(1)).await, Some(starting));
+}
+
+/// Returns a holder and a laptop, right after a miss on the laptop that has not queried the holder.
+async fn quiet_holder_and_laptop() -> (TestMember, TestMember) {
+    let settings = [NO_COPIES[0], NO_COPIES[1], ("mesh.deadline", "20s")];
+    let holder = TestMember::with(&settings).await;
+    let laptop = TestMember::with(&settings).await;
+    holder.admit(&laptop, "*", &[]).await;
+    let id = holder.cache_id("main");
+    until("the cache is shared", || laptop.shared(&id).is_some()).await;
+    let cluster = holder.cluster();
+    let count_lookups = || {
+        let queries = std::mem::take(&mut *cluster.queries.lock());
+        queries
+            .iter()
+            .filter(|query| matches!(PeerQuery::decode(query), Some(PeerQuery::Paths { .. })))
+            .count()
+    };
+    let until_skipped = async {
+        let mut was_queried = false;
+        loop {
+            assert!(miss(&laptop, numbered_hash(2)).await.is_some());
+            match count_lookups() {
+                0 if was_queried => return,
+                0 => yield_now().await,
+                _ => was_queried = true,
+            }
+        }
+    };
+    let skipped = timeout(Duration::from_secs(60), until_skipped).await;
+    assert!(skipped.is_ok(), "each miss queries the holder");
+    (holder, laptop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn misses_skip_a_quiet_neighbour_until_its_next_push() {
+    let (holder, laptop) = quiet_holder_and_laptop().await;
+    let (hash, _) = holder.publish("main", 1, noise("tool", 10_000)).await;
+    holder.cluster().member.notices.notify_watchers().await;
+    assert_eq!(miss(&laptop, hash).await, None);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_neighbour_is_not_quiet_after_a_path_has_arrived_without_a_notice() {
+    let (holder, laptop) = quiet_holder_and_laptop().await;
+    holder.publish("main", 1, noise("tool", 10_000)).await;
+    let context = laptop.cluster().context.clone();
+    assert_eq!(context.call(holder.id(), WatchPushes).await, Ok(true));
 }
 
 /// A NAR of which no byte arrives. Its holder reacts to each probe with `on_probe`.

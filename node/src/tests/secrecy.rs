@@ -496,14 +496,14 @@ fn queries(cache: CacheId, secret: &PrivateFixture, token: &str) -> Vec<PeerQuer
         PeerQuery::Unused2,
         PeerQuery::Unused7,
         PeerQuery::Unused18,
-        PeerQuery::WatchPushes,
         PeerQuery::Pushing,
     ]
 }
 
 /// Queries whose answers may differ. `Sync` brings the encrypted records, whose number, size, time
 /// and author security.md lists. `Clock` is the time, and `EnterCrowd` counts the neighbours that fetch paths.
-const QUERIES_THAT_DIFFER: [&str; 3] = ["Sync", "Clock", "EnterCrowd"];
+/// `WatchPushes` tells whether any path has arrived lately, as the times of the records do.
+const QUERIES_THAT_DIFFER: [&str; 4] = ["Sync", "Clock", "EnterCrowd", "WatchPushes"];
 
 /// serde lists the variants of an enum when it meets an unknown one.
 fn variants<T: DeserializeOwned + std::fmt::Debug>() -> Vec<String> {

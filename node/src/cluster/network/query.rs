@@ -171,7 +171,7 @@ pub(crate) enum PeerReply {
     InBucket(Vec<StorePathHash>),
     /// Whether the peer will serve the NAR.
     FromBucket(bool),
-    /// Whether the peer has recently received a push.
+    /// Whether the peer may have paths that gossip has not delivered yet, as after a push.
     WatchPushes(bool),
     Pushing,
     EnterCrowd(SpeedTestPosition),

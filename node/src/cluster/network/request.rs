@@ -354,7 +354,7 @@ request! {
     receive PeerReply::Damaged => ();
 }
 
-/// Subscribes to a `NotifyPushing` at the member's next push. The response tells whether it has had a push recently.
+/// Subscribes to a `NotifyPushing` at the member's next push. The response tells whether it has new paths already.
 pub(crate) struct WatchPushes;
 request! {
     WatchPushes => bool, CONNECTED_ONLY;

@@ -16,6 +16,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use attic_p2p::copies::SweepDepth;
 use attic_p2p::directory::PathStatus;
@@ -60,6 +61,7 @@ pub(crate) struct PathAnnouncer {
     /// Paths that were found longer than [`PathRecord::LEN_MAX`] since startup. They stay in the
     /// outbox so that they are not treated as removed.
     oversized: Mutex<BTreeSet<PathKey>>,
+    last_announced_at: Mutex<Option<Instant>>,
 }
 
 impl PathAnnouncer {
@@ -77,6 +79,7 @@ impl PathAnnouncer {
             pages_due: Notify::new(),
             retry_due: Notify::new(),
             oversized: Mutex::default(),
+            last_announced_at: Mutex::default(),
         }
     }
 
@@ -252,6 +255,7 @@ impl PathAnnouncer {
         if records.is_empty() {
             return;
         }
+        *self.last_announced_at.lock() = Some(Instant::now());
         let mut batch = vec![Record::Have(nars)];
         // The ledger need not know of this promise yet, because paths that await their announcement are kept anyway.
         if !self.context.is_ci_job {
@@ -325,6 +329,15 @@ impl PathAnnouncer {
     pub(crate) fn count_pending(&self) -> usize {
         let pending = self.pending.read().len();
         pending.saturating_sub(self.oversized.lock().len())
+    }
+
+    /// Returns whether paths wait to be announced, or were announced so recently that a peer may lack their records.
+    pub(crate) fn has_new_paths(&self) -> bool {
+        if self.count_pending() > 0 {
+            return true;
+        }
+        let announced_at = *self.last_announced_at.lock();
+        announced_at.is_some_and(|at| at.elapsed() < SPREAD_TIME_MAX)
     }
 
     pub(crate) fn pending_paths(&self) -> Vec<PathKey> {
@@ -432,3 +445,6 @@ impl PathAnnouncer {
         }
     }
 }
+
+/// A peer requests the records that gossip has lost within this time.
+const SPREAD_TIME_MAX: Duration = Duration::from_secs(30);

@@ -4,8 +4,8 @@
 //! per path, and their queries share one request per peer. At the deadline the caller gets a miss, but the query
 //! continues so that a retry sees its result.
 //!
-//! A peer has paths that the directory lacks only just after a push, and a distant peer then sends a
-//! [notice](PushNotices). Without a recent one it is quiet, and a miss does not wait for its slow reply.
+//! A peer has paths that the directory lacks only just after a push, and then sends a [notice](PushNotices). Without a
+//! recent one it is quiet, and is not queried for a client's path that the directory lacks.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::pin::pin;
@@ -57,6 +57,13 @@ struct FinderState {
     undelivered: BTreeMap<(NodeId, NarHash), Instant>,
 }
 
+/// Whether a path that the directory lacks is requested from quiet peers too.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum QuietPeers {
+    Query,
+    Skip,
+}
+
 struct CachedPeerRecord {
     record: Arc<PathRecord>,
     from: NodeId,
@@ -87,13 +94,26 @@ impl PathFinder {
         cache: CacheId,
         hash: StorePathHash,
     ) -> Result<Arc<PathRecord>, MissReason> {
-        self.sync.look_up(|| self.look_up(cache, hash)).await
+        let look_up = || self.look_up(cache, hash, QuietPeers::Query);
+        self.sync.look_up(look_up).await
+    }
+
+    /// Like `find_path`, but skips quiet peers. So it may miss a path whose push is not confirmed yet.
+    #[instrument(target = REQUEST_SPAN_TARGET, level = "debug", name = "cluster lookup", skip_all)]
+    pub(crate) async fn find_for_client(
+        &self,
+        cache: CacheId,
+        hash: StorePathHash,
+    ) -> Result<Arc<PathRecord>, MissReason> {
+        let look_up = || self.look_up(cache, hash, QuietPeers::Skip);
+        self.sync.look_up(look_up).await
     }
 
     async fn look_up(
         &self,
         cache: CacheId,
         hash: StorePathHash,
+        quiet_peers: QuietPeers,
     ) -> Result<Arc<PathRecord>, MissReason> {
         let deadline = tokio::time::Instant::now() + self.context.lookup_deadline();
         if self.context.view.is_hidden(cache, &hash) {
@@ -119,8 +139,9 @@ impl PathFinder {
             return Ok(Arc::clone(record));
         }
         let mut reason = MissReason::Unknown;
-        if !self.context.network.status().peers.is_empty() {
-            let mut query = self.query((cache, hash)).ok_or(MissReason::Busy)?;
+        if self.needs_query((cache, hash), quiet_peers) {
+            let query = self.query((cache, hash), quiet_peers);
+            let mut query = query.ok_or(MissReason::Busy)?;
             match timeout_at(deadline, query.wait_for(Option::is_some)).await {
                 Ok(Ok(found)) => return found.clone().ok_or(reason),
                 Ok(Err(_)) => {}
@@ -138,6 +159,20 @@ impl PathFinder {
         } else {
             reason
         })
+    }
+
+    /// Returns whether there may be a peer to query. Otherwise a miss needs neither a task nor a blocking thread.
+    fn needs_query(&self, key: PathKey, quiet_peers: QuietPeers) -> bool {
+        let mut peers = self.context.connected();
+        self.context.view.retain_readers(&mut peers, key.0);
+        let are_quiet = peers.iter().all(|node| self.notices.is_quiet(*node));
+        let are_skipped = are_quiet && self.may_skip_quiet(key, quiet_peers);
+        !peers.is_empty() && !are_skipped
+    }
+
+    /// If the directory has the path, even a quiet peer may have fetched a copy and not announced it yet.
+    fn may_skip_quiet(&self, (cache, hash): PathKey, quiet_peers: QuietPeers) -> bool {
+        quiet_peers == QuietPeers::Skip && !self.context.view.is_announced(cache, &hash)
     }
 
     /// Returns whether this node stores the NAR for another path of the same cache. It then counts as a holder, and may
@@ -344,7 +379,11 @@ impl PathFinder {
     }
 
     /// Joins the running query for a path, or starts one. Returns `None` if there are too many.
-    fn query(&self, key: PathKey) -> Option<watch::Receiver<Option<Arc<PathRecord>>>> {
+    fn query(
+        &self,
+        key: PathKey,
+        quiet_peers: QuietPeers,
+    ) -> Option<watch::Receiver<Option<Arc<PathRecord>>>> {
         let mut state = self.state.lock();
         if let Some(result) = state.queries.get(&key) {
             return Some(result.clone());
@@ -357,7 +396,7 @@ impl PathFinder {
         state.unsent.push(PathQuery {
             key,
             awaited: Vec::new(),
-            is_announced: false,
+            quiet_peers,
             done: Some(done),
         });
         if !std::mem::replace(&mut state.is_sending, true) {
@@ -372,8 +411,7 @@ struct PathQuery {
     key: PathKey,
     /// The peers that have not replied yet.
     awaited: Vec<NodeId>,
-    /// Whether the directory has the path. If so, even a quiet peer may have fetched a copy and not announced it yet.
-    is_announced: bool,
+    quiet_peers: QuietPeers,
     /// This is taken when the callers get their result.
     done: Option<watch::Sender<Option<Arc<PathRecord>>>>,
 }
@@ -395,17 +433,13 @@ impl PathFinder {
     async fn send(self, cache: CacheId, batch: Vec<PathQuery>) {
         let context = self.context.clone();
         let mut batch = blocking(move || assign_peers(&context, batch)).await;
+        self.skip_quiet_peers(&mut batch);
         let mut hashes = BTreeMap::<NodeId, Vec<StorePathHash>>::new();
         for query in &batch {
             for node in &query.awaited {
                 hashes.entry(*node).or_default().push(query.key.1);
             }
         }
-        let quiet: BTreeSet<NodeId> = hashes
-            .keys()
-            .copied()
-            .filter(|node| self.notices.is_quiet(*node))
-            .collect();
         let context = &self.context;
         let mut requests: FuturesUnordered<_> = hashes
             .into_iter()
@@ -418,7 +452,7 @@ impl PathFinder {
         let mut timer = pin!(sleep(late_after));
         let mut is_late = false;
         loop {
-            let awaited = self.resolve_misses(&mut batch, &quiet);
+            let awaited = self.resolve_misses(&mut batch);
             if awaited.is_empty() {
                 return;
             }
@@ -439,17 +473,28 @@ impl PathFinder {
         }
     }
 
+    /// Removes the quiet peers from the queries that may skip them, and watches the peers for the misses to come.
+    fn skip_quiet_peers(&self, batch: &mut [PathQuery]) {
+        let mut quiet: BTreeSet<NodeId> = batch
+            .iter()
+            .flat_map(|query| query.awaited.iter().copied())
+            .collect();
+        for node in &quiet {
+            self.notices.watch(*node);
+        }
+        quiet.retain(|node| self.notices.is_quiet(*node));
+        for query in batch {
+            if self.may_skip_quiet(query.key, query.quiet_peers) {
+                query.awaited.retain(|node| !quiet.contains(node));
+            }
+        }
+    }
+
     /// Reports a miss for the queries that have no peer worth waiting for. Returns all peers that have not replied yet.
-    fn resolve_misses(
-        &self,
-        batch: &mut [PathQuery],
-        quiet: &BTreeSet<NodeId>,
-    ) -> BTreeSet<NodeId> {
+    fn resolve_misses(&self, batch: &mut [PathQuery]) -> BTreeSet<NodeId> {
         let mut awaited = BTreeSet::new();
         for query in batch {
-            if query.awaited.iter().all(|node| {
-                (quiet.contains(node) && !query.is_announced) || self.is_too_late(*node)
-            }) {
+            if query.awaited.iter().all(|node| self.is_too_late(*node)) {
                 self.state.lock().resolve_query(query, None);
             }
             awaited.extend(&query.awaited);
@@ -491,7 +536,6 @@ fn assign_peers(context: &ClusterContext, mut batch: Vec<PathQuery>) -> Vec<Path
     for query in &mut batch {
         query.awaited = context.audience(query.key, peers.iter().map(|peer| peer.node).collect());
         query.awaited.truncate(QUERIED_PEERS_MAX);
-        query.is_announced = context.view.is_announced(query.key.0, &query.key.1);
     }
     batch
 }

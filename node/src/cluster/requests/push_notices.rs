@@ -1,13 +1,17 @@
-//! Lets a path lookup report a miss without waiting for distant members, yet still find a path right after its push.
+//! Lets a path lookup report a miss without querying the members, yet still find a path right after its push.
 //!
 //! Members spread the records of their paths by gossip. So a peer has paths unknown to this node only briefly after a
-//! push to it. A node with misses therefore *watches* its distant peers, and a push completes only after the watchers
-//! were sent a *notice*. A watched peer that has sent no notice recently is *quiet*, and a miss need not wait for it.
+//! push to it. A node with misses therefore *watches* its peers, and a push completes only after the watchers were sent
+//! a *notice*. A watched peer that has sent no notice recently is *quiet*, and a miss need not query it.
+//!
+//! A near peer is cheap to query, so its watch is a short lease: it spares only the misses that follow each other
+//! closely. A push outwaits that lease, so even a watcher that is too busy to take its notice finds the path.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use attic_p2p::fetch::SourceTier;
 use attic_p2p::ids::NodeId;
 use futures::future::join_all;
 use parking_lot::Mutex;
@@ -26,8 +30,15 @@ pub(crate) struct PushNotices {
 
 struct PeerPushWatch {
     requested_at: Instant,
-    is_granted: bool,
+    state: PushWatchState,
     noticed_at: Option<Instant>,
+}
+
+#[derive(PartialEq, Eq)]
+enum PushWatchState {
+    Requested,
+    Granted,
+    Failed,
 }
 
 /// The time of the latest push to this node, and the peers that must be notified of the next.
@@ -51,30 +62,50 @@ impl PushNotices {
         }
     }
 
-    /// Returns whether a peer is distant and quiet, and this node has all its records. This also starts the watch.
-    pub(super) fn is_quiet(self: &Arc<Self>, node: NodeId) -> bool {
-        let connected_at = match self.context.network.status().peer(&node) {
-            Some(peer) if peer.tier.is_far() => peer.since,
-            Some(_) | None => return false,
+    /// Returns whether a peer is quiet, and this node has all its records. Read the directory after this call, since a
+    /// record may arrive just before it.
+    pub(super) fn is_quiet(&self, node: NodeId) -> bool {
+        let is_quiet = self.watches.lock().get(&node).is_some_and(|watch| {
+            watch.state == PushWatchState::Granted
+                && !watch.has_notice()
+                && self.is_current(node, watch)
+        });
+        let view = &self.context.view;
+        is_quiet && view.lag(node).is_some_and(|lag| lag.behind == 0)
+    }
+
+    /// A watch ends with its connection, since a peer that has restarted has forgotten its watchers.
+    fn is_current(&self, node: NodeId, watch: &PeerPushWatch) -> bool {
+        let status = self.context.network.status();
+        let Some(peer) = status.peer(&node) else {
+            return false;
         };
-        let lag = self.context.view.lag(node);
-        let has_log = lag.is_some_and(|lag| lag.behind == 0);
+        let ttl = if peer.tier.is_far() {
+            WATCH_TTL
+        } else {
+            NEAR_WATCH_TTL
+        };
+        watch.requested_at >= peer.since && watch.requested_at.elapsed() < ttl
+    }
+
+    /// Starts or renews the watch of a peer, unless a request is in flight or a notice would make it useless.
+    pub(super) fn watch(self: &Arc<Self>, node: NodeId) {
         let mut watches = self.watches.lock();
         watches.retain(|_, watch| watch.requested_at.elapsed() < WATCH_TTL);
-        // A watch from before this connection is renewed, since a peer that has restarted has forgotten its watchers.
         if let Some(watch) = watches.get(&node)
-            && watch.requested_at >= connected_at
+            && (watch.state == PushWatchState::Requested
+                || watch.has_notice()
+                || self.is_current(node, watch))
         {
-            return has_log && watch.is_granted && !watch.has_notice();
+            return;
         }
         let watch = PeerPushWatch {
             requested_at: Instant::now(),
-            is_granted: false,
+            state: PushWatchState::Requested,
             noticed_at: None,
         };
         watches.insert(node, watch);
-        spawn(Arc::clone(self).watch(node));
-        false
+        spawn(Arc::clone(self).request_watch(node));
     }
 
     /// Returns whether a peer has recently sent a notice, and is near enough to reply to a lookup in time.
@@ -86,12 +117,14 @@ impl PushNotices {
         watches.get(&node).is_some_and(PeerPushWatch::has_notice)
     }
 
-    async fn watch(self: Arc<Self>, node: NodeId) {
-        if let Ok(has_pushed) = self.context.call(node, WatchPushes).await
-            && let Some(watch) = self.watches.lock().get_mut(&node)
-        {
-            watch.is_granted = true;
-            if has_pushed {
+    async fn request_watch(self: Arc<Self>, node: NodeId) {
+        let reply = self.context.call(node, WatchPushes).await;
+        if let Some(watch) = self.watches.lock().get_mut(&node) {
+            watch.state = match reply {
+                Ok(_) => PushWatchState::Granted,
+                Err(_) => PushWatchState::Failed,
+            };
+            if reply == Ok(true) {
                 watch.noticed_at = Some(Instant::now());
             }
         }
@@ -115,21 +148,34 @@ impl PushNotices {
         is_within(own.latest, NOTICE_TTL / 2)
     }
 
-    /// Call this before confirming a push. It waits for a watcher no longer than a lookup would, and is cancel safe.
+    /// Call this before confirming a push. It is cancel safe.
     pub(crate) async fn notify_watchers(&self) {
         let now = Instant::now();
         let due = self.own.lock().record_push(now);
         let notices = due.iter().map(|&node| {
             let context = self.context.clone();
-            spawn(async move { context.call(node, NotifyPushing).await })
+            let notice = spawn(async move { context.call(node, NotifyPushing).await });
+            timeout(self.notice_wait_max(node), notice)
         });
-        let deadline = self.context.lookup_deadline();
-        let _ = timeout(deadline, join_all(notices)).await;
+        join_all(notices).await;
         let mut own = self.own.lock();
         for node in due {
             own.watchers
                 .entry(node)
                 .and_modify(|watcher| watcher.notified_at = Some(now));
+        }
+    }
+
+    /// A distant watcher gets as long as a lookup would, and a near one until its lease is over, unless it is silent.
+    fn notice_wait_max(&self, node: NodeId) -> Duration {
+        let context = &self.context;
+        if context.tier(&node).is_some_and(SourceTier::is_far) {
+            context.lookup_deadline()
+        } else if context.is_reachable(node) {
+            // The round trip is for a watcher that takes this node for distant, since each side judges for itself.
+            NEAR_WATCH_TTL + context.round_trip(&node)
+        } else {
+            Duration::ZERO
         }
     }
 }
@@ -163,5 +209,7 @@ fn is_within(at: Option<Instant>, time: Duration) -> bool {
 }
 
 const WATCH_TTL: Duration = Duration::from_secs(600);
+/// This counts from the request. It is below the default `mesh.deadline`, for which 0.9.0 waits for any watcher.
+const NEAR_WATCH_TTL: Duration = Duration::from_millis(100);
 /// A notice is renewed after half of this time. The other half gives gossip time to deliver the record.
 const NOTICE_TTL: Duration = Duration::from_secs(20);

@@ -96,7 +96,7 @@ impl PathSource for PeerSource {
                     self.reach_holder(&versions).await;
                 }
             }
-            match self.finder.find_path(id, hash).await {
+            match self.finder.find_for_client(id, hash).await {
                 Ok(record) => Ok(self.paths.remote(cache, record, Origin::Peer).await),
                 Err(MissReason::HoldersUnreachable) => {
                     let versions = self.versions(id, hash).await;

@@ -53,7 +53,7 @@ pub(crate) async fn sign_for(
         _ => SignReply::Working,
     };
     if let SignReply::Signed(_) = reply {
-        // The lookups of distant members do not wait for this node unless it has told them of a push.
+        // The lookups of watching members skip this node unless it has told them of a push.
         cluster.member.notices.notify_watchers().await;
     }
     reply

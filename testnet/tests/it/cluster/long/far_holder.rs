@@ -89,6 +89,8 @@ fn a_push_is_found_at_a_member_that_takes_over_half_of_the_deadline() {
     cluster.network().delay(0, round_trip, 0);
     let cluster = cluster.join_all();
     let paths = ["noticed", "ahead-of-gossip"].map(|name| random_path(name, 100));
+    // A member without a recent push is not queried, and so is never late.
+    cluster[0].push(&[&random_path("earlier", 100)]).succeeds();
     let begun = Instant::now();
     until("several late answers", || {
         assert_eq!(cluster[1].narinfo("main", &paths[0]).status, 404);
