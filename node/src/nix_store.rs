@@ -104,6 +104,12 @@ impl LocalNixStore {
         }
     }
 
+    /// Runs `lookups` with one connection to Nix's database, since opening it costs more than a query.
+    pub(crate) fn with_open_database<T>(&self, lookups: impl FnOnce() -> T) -> T {
+        let _guard = self.catalog.keep_open();
+        lookups()
+    }
+
     /// The narinfo of a path, if it is offered to the readers of `cache`.
     pub(crate) fn offered(
         &self,

@@ -72,8 +72,11 @@ impl NarinfoResponder {
 
     /// Reads and encodes the requested narinfos, and some of their references. This blocks the thread.
     fn read(&self, request: &NarinfosRequest) -> NixStoreReply {
-        let mut paths = self.find_all_allowed(request.member, request.cache, &request.hashes);
-        self.add_references(request, &mut paths);
+        let paths = self.context.local.nix_store.with_open_database(|| {
+            let mut paths = self.find_all_allowed(request.member, request.cache, &request.hashes);
+            self.add_references(request, &mut paths);
+            paths
+        });
         for info in &paths {
             let key = (request.member, request.cache, *info.path.hash());
             self.sent.insert(key);
@@ -91,7 +94,7 @@ impl NarinfoResponder {
         let mut weight_left = REFERENCES_WEIGHT_MAX;
         let mut reads_left = REFERENCES_MAX;
         let mut level_start = 0;
-        for _ in 0..DEPTH_MAX {
+        while level_start < paths.len() {
             let next: Vec<_> = paths[level_start..]
                 .iter()
                 .flat_map(|info| &info.references)
@@ -154,6 +157,5 @@ const PENDING_FOR: Duration = Duration::from_secs(3);
 const PENDING_MAX: usize = 256;
 /// Bounds the bytes of unrequested narinfos (about 10 KiB compressed), which are wasted if the member has the paths.
 const REFERENCES_WEIGHT_MAX: usize = 32 << 10;
-/// Bounds the number of references that one reply looks up. `DEPTH_MAX` bounds their distance from the request.
+/// Bounds the number of references that one reply looks up.
 const REFERENCES_MAX: usize = 64;
-const DEPTH_MAX: usize = 8;
