@@ -412,7 +412,7 @@ impl PieceFetcher {
             return None;
         };
         let download = Arc::clone(&self.download);
-        blocking(move || {
+        let unpack = move || {
             // A frame that saves no space may exceed the length that `decode_frame` allows for a chunk's frame.
             let is_shorter = (frame.len() as u64) < len;
             let plain = if is_shorter {
@@ -427,8 +427,12 @@ impl PieceFetcher {
                     frame: (is_shorter && !download.is_pass_through()).then_some(&frame[..]),
                 })
             })
-        })
-        .await
+        };
+        if self.download.is_tiny() {
+            unpack()
+        } else {
+            blocking(unpack).await
+        }
     }
 }
 
