@@ -19,8 +19,8 @@ pub enum DirectoryChange {
         hash: StorePathHash,
     },
     Cache(CacheId),
-    /// A key of a cache was granted to the named node.
-    Grant(NodeId),
+    /// A key of a cache was granted to a node.
+    Grant(CacheId),
     /// The named node's membership, rights or heartbeat changed.
     Member(NodeId),
     Holders(NarTag),

@@ -391,7 +391,7 @@ impl Directory {
             let dot = self.dot(author, position);
             let subject = (grant.cache, grant.node, grant.right);
             let rank = (u64::from(grant.epoch), hash(&signed.encode()));
-            self.changes.add(DirectoryChange::Grant(grant.node));
+            self.changes.add(DirectoryChange::Grant(grant.cache));
             self.grants.insert(subject, rank, (signed, dot), author);
         }
         Some(())
@@ -679,8 +679,8 @@ impl Directory {
         for cache in self.caches.remove_carriers(authors) {
             self.changes.add(DirectoryChange::Cache(cache));
         }
-        for (_, node, _) in self.grants.remove_carriers(authors) {
-            self.changes.add(DirectoryChange::Grant(node));
+        for (cache, _, _) in self.grants.remove_carriers(authors) {
+            self.changes.add(DirectoryChange::Grant(cache));
         }
         self.pins.retain(|(by, _), pin| {
             if authors.contains(by) {

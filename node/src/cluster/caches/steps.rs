@@ -7,6 +7,8 @@ use std::fmt;
 use attic_p2p::directory::DirectoryChange;
 use attic_p2p::ids::CacheId;
 
+use crate::caches::{CacheRegistry, SharedCache};
+
 /// One idempotent step that brings a part of this node in line with the directory. Steps run in variant order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum ApplyStep {
@@ -29,7 +31,7 @@ pub(crate) enum ApplyStep {
     Grants,
     /// Saves which paths and keys private caches have ever had, so that such a path is never published by accident.
     PrivateHistory,
-    /// Schedules a `Pins` step for each cache.
+    /// Schedules a `Pins` step for each selected cache.
     AllPins,
     /// Copies a cache's pins to the store. `AllPaths` depends on them.
     Pins(CacheId),
@@ -40,6 +42,55 @@ pub(crate) enum ApplyStep {
 }
 
 pub(crate) type ApplySteps = BTreeSet<ApplyStep>;
+
+/// The caches that the steps look at, so that a change to one cache causes no work for the others.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum CacheSelection {
+    All,
+    Only(BTreeSet<CacheId>),
+}
+
+impl CacheSelection {
+    pub(crate) fn affected_by(changes: &[DirectoryChange]) -> Self {
+        let mut caches = BTreeSet::new();
+        for change in changes {
+            match change {
+                DirectoryChange::Member(_) | DirectoryChange::Everything => return Self::All,
+                DirectoryChange::Cache(cache)
+                | DirectoryChange::Grant(cache)
+                | DirectoryChange::Path { cache, .. } => {
+                    caches.insert(*cache);
+                }
+                DirectoryChange::Attachment { .. }
+                | DirectoryChange::Holders(_)
+                | DirectoryChange::PromiseWithdrawn(_)
+                | DirectoryChange::Pins(_)
+                | DirectoryChange::Durable(_) => {}
+            }
+        }
+        Self::Only(caches)
+    }
+
+    pub(crate) fn contains(&self, id: CacheId) -> bool {
+        match self {
+            Self::All => true,
+            Self::Only(caches) => caches.contains(&id),
+        }
+    }
+
+    pub(crate) fn insert(&mut self, id: CacheId) {
+        if let Self::Only(caches) = self {
+            caches.insert(id);
+        }
+    }
+
+    /// Returns the selected caches that this node has.
+    pub(crate) fn shared(&self, registry: &CacheRegistry) -> Vec<SharedCache> {
+        let mut caches = registry.shared();
+        caches.retain(|cache| self.contains(cache.id));
+        caches
+    }
+}
 
 /// Returns the steps that a change needs. Events about paths, their build logs or their copies change no cache or key.
 pub(crate) fn steps_for(change: &DirectoryChange) -> ApplySteps {
@@ -126,6 +177,16 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_new_cache_selects_no_other_but_a_new_member_selects_all() {
+        let cache = CacheId::from_bytes([1; 16]);
+        let mut changes = vec![DirectoryChange::Cache(cache), DirectoryChange::Grant(cache)];
+        let only_new = CacheSelection::Only(BTreeSet::from([cache]));
+        assert_eq!(CacheSelection::affected_by(&changes), only_new);
+        changes.push(DirectoryChange::Member(NodeId::from_bytes([3; 32])));
+        assert_eq!(CacheSelection::affected_by(&changes), CacheSelection::All);
+    }
+
+    #[test]
     fn a_change_makes_only_the_steps_due_that_read_it() {
         use ApplyStep::{
             AllPins, Caches, Grants, Members, MergeConfigs, Pins, PrivateHistory, ReaderKeys,
@@ -139,7 +200,7 @@ mod tests {
             (DirectoryChange::Durable(node), &[]),
             (DirectoryChange::Pins(cache), &[Pins(cache)]),
             (
-                DirectoryChange::Grant(node),
+                DirectoryChange::Grant(cache),
                 &[SyncLogs, ReaderKeys, Caches, SigningKeys],
             ),
             (

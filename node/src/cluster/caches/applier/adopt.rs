@@ -4,6 +4,7 @@
 //! A cache is *detached* (made local, with `settings.left` set) when this node leaves, and *reattached* when it
 //! rejoins.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -15,6 +16,7 @@ use attic_store::{CacheName, SecretKey};
 use crate::caches::settings::CacheSettings;
 use crate::caches::{Cache, CacheError, SharedCache};
 use crate::cluster::caches::applier::DirectoryApplier;
+use crate::cluster::caches::steps::CacheSelection;
 use crate::cluster::context::ClusterContext;
 use crate::cluster::files::ClusterFileError;
 use crate::cluster::replica::change_error::LogChangeError;
@@ -24,14 +26,25 @@ impl DirectoryApplier {
     ///
     /// **Errors**: returns the first error, after it has tried all caches. Changed settings take effect even if they
     /// cannot be saved.
-    pub(super) fn adopt_caches(&self) -> Result<(), LogChangeError> {
+    pub(super) fn adopt_caches(
+        &self,
+        selection: &mut CacheSelection,
+    ) -> Result<(), LogChangeError> {
         let adopting = self.adopting.lock();
         let mut outcome = Ok(());
-        for cache in self.context.local.caches.shared() {
+        for cache in selection.shared(&self.context.local.caches) {
             outcome = outcome.and(self.destroy_if_gone(&cache));
         }
+        let shared = self.context.local.caches.shared();
+        let adopted: BTreeSet<CacheId> = shared.iter().map(|cache| cache.id).collect();
         for (id, name, _) in self.readable_caches() {
-            outcome = outcome.and(self.apply_cache(id, &name));
+            // A cache that is not adopted yet may have waited for the name of another. It needs the later steps too.
+            if !adopted.contains(&id) {
+                selection.insert(id);
+            }
+            if selection.contains(id) {
+                outcome = outcome.and(self.apply_cache(id, &name));
+            }
         }
         let saved = self.context.local.caches.save_adopted();
         // This strips the signatures of the keys that a cache has just lost. It reads all paths, so it runs unlocked.

@@ -9,6 +9,7 @@ use attic_store::SecretKey;
 use crate::caches::{Cache, CacheError, SharedCache};
 use crate::cluster::caches::applier::DirectoryApplier;
 use crate::cluster::caches::configs::grants::secret_context;
+use crate::cluster::caches::steps::CacheSelection;
 use crate::cluster::context::ClusterContext;
 use crate::cluster::replica::change_error::LogChangeError;
 
@@ -17,10 +18,13 @@ impl DirectoryApplier {
     /// The [`resign`](crate::jobs::keys::resign) job signs the existing paths soon after.
     ///
     /// **Errors**: returns the first error, after it has tried all caches.
-    pub(super) fn install_signing_keys(&self) -> Result<(), LogChangeError> {
+    pub(super) fn install_signing_keys(
+        &self,
+        selection: &CacheSelection,
+    ) -> Result<(), LogChangeError> {
         let _adopting = self.adopting.lock();
         let mut outcome = Ok(());
-        for cache in self.context.local.caches.shared() {
+        for cache in selection.shared(&self.context.local.caches) {
             outcome = outcome.and(self.install_signing_key(&cache));
         }
         Ok(outcome?)

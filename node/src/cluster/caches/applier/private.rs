@@ -13,10 +13,16 @@ use crate::caches::CacheError;
 use crate::caches::audience::PrivateCacheId;
 use crate::caches::private_history::HistoryUpdate;
 use crate::cluster::caches::applier::DirectoryApplier;
+use crate::cluster::caches::steps::CacheSelection;
 
 impl DirectoryApplier {
-    pub(super) fn remember_private_caches(&self) -> Result<(), CacheError> {
-        self.remember_private(|id| self.context.view.directory().all_known_paths(id))
+    pub(super) fn remember_private_caches(
+        &self,
+        selection: &CacheSelection,
+    ) -> Result<(), CacheError> {
+        self.remember_private(selection, |id| {
+            self.context.view.directory().all_known_paths(id)
+        })
     }
 
     pub(super) fn remember_private_paths(
@@ -29,23 +35,25 @@ impl DirectoryApplier {
                 changed.entry(*cache).or_default().push(*hash);
             }
         }
-        self.remember_private(|id| {
+        self.remember_private(&CacheSelection::affected_by(changes), |id| {
             let mut paths = changed.remove(&id).unwrap_or_default();
             paths.retain(|hash| self.context.view.directory().has_ever_had(id, *hash));
             paths
         })
     }
 
-    /// Adds each private cache to the history: its keys, the paths from `paths_of`, and whether a tenant owns it.
+    /// Adds each selected private cache to the history: its keys, the paths from `paths_of`, and its tenant mark.
     ///
     /// **Errors**: the history file cannot be written. The history in memory is complete even then.
     fn remember_private(
         &self,
+        selection: &CacheSelection,
         mut paths_of: impl FnMut(CacheId) -> Vec<StorePathHash>,
     ) -> Result<(), CacheError> {
         let directory = self.context.view.directory();
         let private: Vec<_> = directory
             .private_caches()
+            .filter(|(id, _)| selection.contains(*id))
             .map(|(id, config)| (id, config.clone(), directory.tenant_mark(id)))
             .collect();
         drop(directory);

@@ -9,7 +9,7 @@ use attic_p2p::directory::DirectoryChange;
 use thiserror::Error;
 
 use crate::cluster::caches::applier::DirectoryApplier;
-use crate::cluster::caches::steps::{ApplyStep, ApplySteps, steps_for};
+use crate::cluster::caches::steps::{ApplyStep, ApplySteps, CacheSelection, steps_for};
 use crate::cluster::context::ClusterContext;
 use crate::cluster::log_writer::HasLogWriter;
 use crate::cluster::replica::change_error::LogChangeError;
@@ -26,8 +26,8 @@ pub(crate) struct ApplyStepError {
 }
 
 /// The state of one pass over a set of steps, in the order of their variants. A step can add further steps to the pass.
-#[derive(Default)]
 struct StepPass {
+    selection: CacheSelection,
     remaining: ApplySteps,
     /// The steps that have run, with or without success.
     done: ApplySteps,
@@ -59,7 +59,7 @@ impl DirectoryApplier {
     ///
     /// **Errors**: returns the error of the first of `steps` that failed. That step stays due, and the others have run.
     pub(crate) fn run_steps(&self, steps: &[ApplyStep]) -> Result<(), LogChangeError> {
-        let pass = self.run_pass(steps.iter().copied().collect());
+        let pass = self.run_pass(steps.iter().copied().collect(), CacheSelection::All);
         self.mark_due(pass.still_due);
         let mut errors = pass.errors.into_iter();
         match errors.find(|error| steps.contains(&error.step)) {
@@ -68,16 +68,17 @@ impl DirectoryApplier {
         }
     }
 
-    /// Runs `steps`, and leaves the failed ones to the [`StepRetrier`]. Returns all steps that have run.
-    pub(crate) fn run_or_retry(&self, steps: ApplySteps) -> ApplySteps {
-        let pass = self.run_pass(steps);
+    /// Runs `steps`, and leaves the failed ones to the [`StepRetrier`].
+    pub(crate) fn run_or_retry(&self, steps: ApplySteps) {
+        let pass = self.run_pass(steps, CacheSelection::All);
         self.mark_due(pass.still_due);
-        pass.done
     }
 
     /// Runs the steps that these changes of the directory need, and returns them.
     pub(crate) fn apply_changes(&self, changes: &[DirectoryChange]) -> ApplySteps {
-        let done = self.run_or_retry(changes.iter().flat_map(steps_for).collect());
+        let steps = changes.iter().flat_map(steps_for).collect();
+        let pass = self.run_pass(steps, CacheSelection::affected_by(changes));
+        self.mark_due(pass.still_due);
         // A full disk leaves parts of the logs in memory. The retrier keeps trying to write them.
         if self.context.view.replica().log().has_unwritten() {
             self.mark_due(ApplySteps::from([ApplyStep::SyncLogs]));
@@ -86,13 +87,13 @@ impl DirectoryApplier {
         if self.remember_private_paths(changes).is_err() {
             self.mark_due(ApplySteps::from([ApplyStep::PrivateHistory]));
         }
-        done
+        pass.done
     }
 
     /// Retries the due steps. Returns the time until the next attempt.
     fn retry_due_steps(&self) -> Result<Duration, ApplyStepError> {
         let due = std::mem::take(&mut *self.due_steps.lock());
-        let pass = self.run_pass(due);
+        let pass = self.run_pass(due, CacheSelection::All);
         let pause = if pass.still_due.is_empty() {
             UNTIL_WOKEN
         } else {
@@ -114,10 +115,13 @@ impl DirectoryApplier {
         }
     }
 
-    fn run_pass(&self, steps: ApplySteps) -> StepPass {
+    fn run_pass(&self, steps: ApplySteps, selection: CacheSelection) -> StepPass {
         let mut pass = StepPass {
             remaining: steps,
-            ..StepPass::default()
+            selection,
+            done: ApplySteps::new(),
+            still_due: ApplySteps::new(),
+            errors: Vec::new(),
         };
         while let Some(step) = pass.remaining.pop_first() {
             pass.done.insert(step);
@@ -145,6 +149,7 @@ impl DirectoryApplier {
             ApplyStep::ReaderKeys => {
                 // A new read key has decrypted records of a private cache, so all later steps must run again.
                 if self.context.reader_keys.install_granted()? {
+                    pass.selection = CacheSelection::All;
                     pass.remaining
                         .extend(steps_for(&DirectoryChange::Everything).range(ApplyStep::Caches..));
                 }
@@ -155,7 +160,7 @@ impl DirectoryApplier {
             ApplyStep::Caches => {
                 // This updates the local caches from the logs. The generation grows if any of them changes.
                 let generation = local.caches.generation();
-                let adopted = self.adopt_caches();
+                let adopted = self.adopt_caches(&mut pass.selection);
                 if local.caches.generation() != generation {
                     pass.remaining.extend([
                         ApplyStep::SigningKeys,
@@ -170,7 +175,7 @@ impl DirectoryApplier {
             }
             ApplyStep::SigningKeys => {
                 let generation = local.caches.generation();
-                let installed = self.install_signing_keys();
+                let installed = self.install_signing_keys(&pass.selection);
                 // Only a node that has a key can grant it to others, so a new key may make further grants possible.
                 if local.caches.generation() != generation {
                     pass.remaining
@@ -179,11 +184,11 @@ impl DirectoryApplier {
                 installed?;
             }
             // This merges the changes that members have made to a cache's settings at the same time.
-            ApplyStep::MergeConfigs => self.configs.merge_configs()?,
-            ApplyStep::Grants => self.configs.grant_missing_keys()?,
-            ApplyStep::PrivateHistory => self.remember_private_caches()?,
+            ApplyStep::MergeConfigs => self.configs.merge_configs(&pass.selection)?,
+            ApplyStep::Grants => self.configs.grant_missing_keys(&pass.selection)?,
+            ApplyStep::PrivateHistory => self.remember_private_caches(&pass.selection)?,
             ApplyStep::AllPins => {
-                let caches = local.caches.shared();
+                let caches = pass.selection.shared(&local.caches);
                 pass.remaining
                     .extend(caches.iter().map(|cache| ApplyStep::Pins(cache.id)));
             }

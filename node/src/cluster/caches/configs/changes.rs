@@ -18,6 +18,7 @@ use attic_store::SecretKey;
 use crate::caches::settings::KEYS_MAX;
 use crate::caches::{Cache, CacheError};
 use crate::cluster::caches::configs::CacheConfigWriter;
+use crate::cluster::caches::steps::CacheSelection;
 use crate::cluster::context::ClusterContext;
 use crate::cluster::files::ClusterFileError;
 use crate::cluster::log_writer::PendingCommit;
@@ -26,8 +27,11 @@ use crate::cluster::replica::change_error::LogChangeError;
 impl CacheConfigWriter {
     /// Republishes each configuration with unmerged concurrent changes, ended keys that an older release brought back,
     /// or (on its creator) no history. `announce_change` repairs all three by itself. This does not wait for the log.
-    pub(in crate::cluster::caches) fn merge_configs(&self) -> Result<(), LogChangeError> {
-        for cache in self.context.local.caches.shared() {
+    pub(in crate::cluster::caches) fn merge_configs(
+        &self,
+        selection: &CacheSelection,
+    ) -> Result<(), LogChangeError> {
+        for cache in selection.shared(&self.context.local.caches) {
             let Some(config) = self.context.view.cache(cache.id) else {
                 continue;
             };

@@ -13,6 +13,7 @@ use attic_store::SecretKey;
 
 use crate::caches::Cache;
 use crate::cluster::caches::configs::CacheConfigWriter;
+use crate::cluster::caches::steps::CacheSelection;
 use crate::cluster::context::ClusterContext;
 use crate::cluster::membership::members::MembershipState;
 use crate::cluster::replica::change_error::LogChangeError;
@@ -21,8 +22,11 @@ use crate::sys::random::random;
 impl CacheConfigWriter {
     /// Issues the missing grants for owned caches: signing keys to writers, read keys of private caches to readers, and
     /// both to the cluster key, so that administrators can recover them ([`escrow`](super::escrow)).
-    pub(in crate::cluster::caches) fn grant_missing_keys(&self) -> Result<(), LogChangeError> {
-        for cache in self.context.local.caches.shared() {
+    pub(in crate::cluster::caches) fn grant_missing_keys(
+        &self,
+        selection: &CacheSelection,
+    ) -> Result<(), LogChangeError> {
+        for cache in selection.shared(&self.context.local.caches) {
             // A cache that is not in the log yet got its grants when it was shared.
             if let Some(seed) = self.owner_seed(&cache.id)?
                 && let Some(config) = self.context.view.cache(cache.id)
@@ -31,18 +35,18 @@ impl CacheConfigWriter {
                 self.grant_keys(&cache, &config, &seed)?;
             }
         }
-        self.grant_destroyed_caches()?;
+        self.grant_destroyed_caches(selection)?;
         Ok(self.context.reader_keys.save()?)
     }
 
     /// Grants the read keys of destroyed private caches. Without them, a new member would mistake their paths for
     /// public ones, and wait for keys that never come.
-    fn grant_destroyed_caches(&self) -> Result<(), LogChangeError> {
+    fn grant_destroyed_caches(&self, selection: &CacheSelection) -> Result<(), LogChangeError> {
         let ClusterContext { view, log, .. } = &self.context;
         let destroyed: Vec<CacheGenesis> = view
             .directory()
             .private_caches()
-            .filter(|(_, config)| config.destroyed)
+            .filter(|(id, config)| config.destroyed && selection.contains(*id))
             .map(|(_, config)| config.genesis.clone())
             .collect();
         for genesis in destroyed {
