@@ -81,7 +81,7 @@ mod tests {
             (ID, "GK31\nsesame\n", "several lines"),
             (ID, "Key ID: sesame", "a space"),
             (ID, "sesame…", "outside ASCII"),
-            (ID, "\u{200b}sesame", "outside ASCII"),
+            (ID, "\u{200b}sesame", "invisible character"),
             (SECRET, "'sesame'\n", "in quotes"),
             (SECRET, "sesame\u{1b}[0m", "control character"),
             (SECRET, "sesame\u{200b}", "invisible character"),
