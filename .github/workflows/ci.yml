@@ -21,7 +21,7 @@ jobs:
     timeout-minutes: 90
     container:
       # The tests install Debian 12's packages, and boot machines in network namespaces.
-      image: rust:1.95.0-bookworm
+      image: rust:1.100.1-bookworm
       options: --privileged --init --shm-size 8g
     steps:
       - uses: actions/checkout@v5
@@ -37,6 +37,9 @@ jobs:
         with:
           micromamba-version: 2.9.0-0
           init-shell: none
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 26
       - run: |
           cd attic-node
           rustup toolchain install
@@ -48,7 +51,7 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 120
     container:
-      image: rust:1.95.0-bookworm
+      image: rust:1.100.1-bookworm
       options: --privileged --init --shm-size 8g
     steps:
       - uses: actions/checkout@v5

@@ -25,14 +25,16 @@ fi
 tools=${XDG_CACHE_HOME:-$HOME/.cache}/attic-node-cross
 if [ ! -x "$tools/zig/bin/cargo-zigbuild" ]; then
   python3 -m venv "$tools/zig"
-  "$tools/zig/bin/pip" install --quiet --disable-pip-version-check cargo-zigbuild==0.24.1 ziglang==0.17.1
+  "$tools/zig/bin/pip" install --quiet --disable-pip-version-check cargo-zigbuild==0.25.1 ziglang==0.17.1
 fi
 PATH=$tools/zig/bin:$PATH
 
 # A Linux target may end in the oldest glibc to run on.
 rust_target=${target%%.*}
 if command -v micromamba >/dev/null; then
+  # conda-forge's newest compiler is older than the project's, but suffices for the program.
   version=1.96.0
+  set -- --ignore-rust-version "$@"
   [ -d "$tools/rust-$version/lib/rustlib/$rust_target" ] ||
     micromamba create --quiet --yes --no-deps --prefix "$tools/rust-$version" --channel conda-forge "rust=$version" \
       rust-std-{x86_64-unknown-linux-gnu,"$rust_target"}="$version"

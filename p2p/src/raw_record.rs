@@ -21,7 +21,7 @@ impl<'a> RawRecord<'a> {
     }
 
     pub fn encode(&self) -> Vec<u8> {
-        let head = postcard::to_stdvec(&(self.kind, self.body.len())).expect("plain data");
+        let head = postcard::to_vec(&(self.kind, self.body.len())).expect("plain data");
         [&head, self.body].concat()
     }
 }
@@ -35,8 +35,8 @@ pub enum RecordError {
     Malformed,
 }
 
-impl From<postcard::Error> for RecordError {
-    fn from(_: postcard::Error) -> Self {
+impl<Pop, Finalize> From<postcard::DeserializerError<Pop, Finalize>> for RecordError {
+    fn from(_: postcard::DeserializerError<Pop, Finalize>) -> Self {
         Self::Malformed
     }
 }

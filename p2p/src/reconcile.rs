@@ -205,7 +205,8 @@ fn first_u64(hasher: &blake3::Hasher) -> u64 {
 
 impl SyncRequest {
     pub fn encode(&self) -> Bytes {
-        let out = postcard::to_extend(self, vec![VERSION]).expect("plain data");
+        let mut out = vec![VERSION];
+        postcard::to_extend(self, &mut out).expect("plain data");
         out.into()
     }
 
@@ -241,7 +242,8 @@ impl SyncResponse {
             Self::Segments(segments) => ResponseHead::Segments(segments.iter().map(len).collect()),
             Self::Shards(digests) => ResponseHead::Shards(digests.clone()),
         };
-        let mut out = postcard::to_extend(&head, vec![VERSION]).expect("plain data");
+        let mut out = vec![VERSION];
+        postcard::to_extend(&head, &mut out).expect("plain data");
         match self {
             Self::Hello { is_joining, .. } if *is_joining => out.push(JOINING),
             Self::Segments(segments) => {
@@ -313,8 +315,8 @@ pub enum SyncMessageError {
     Malformed,
 }
 
-impl From<postcard::Error> for SyncMessageError {
-    fn from(_: postcard::Error) -> Self {
+impl<Pop, Finalize> From<postcard::DeserializerError<Pop, Finalize>> for SyncMessageError {
+    fn from(_: postcard::DeserializerError<Pop, Finalize>) -> Self {
         Self::Malformed
     }
 }

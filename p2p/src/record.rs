@@ -416,7 +416,7 @@ fn read<'a, T: Deserialize<'a>>(body: &'a [u8]) -> Option<T> {
 }
 
 fn to_postcard(value: &impl Serialize) -> Vec<u8> {
-    postcard::to_stdvec(value).expect("records are plain data")
+    postcard::to_vec(value).expect("records are plain data")
 }
 
 /// Record ids in wire form, grouped so that a run of one node's records names the node only once.

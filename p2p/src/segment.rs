@@ -138,7 +138,7 @@ impl Segment {
 
     /// Encodes a record for a checkpoint, with its original `seq` and `index`.
     pub fn checkpoint_entry(seq: u64, index: u16, record: &[u8]) -> Vec<u8> {
-        let mut out = postcard::to_stdvec(&(seq, index)).expect("plain data");
+        let mut out = postcard::to_vec(&(seq, index)).expect("plain data");
         out.extend_from_slice(record);
         out
     }

@@ -39,7 +39,7 @@ pub struct Signed<T> {
 
 impl<T: Statement> Signed<T> {
     pub fn new(value: T, signer: &impl StatementSigner) -> Signed<T> {
-        let body = postcard::to_stdvec(&value).expect("statements are plain data");
+        let body = postcard::to_vec(&value).expect("statements are plain data");
         let signature = signer.sign(&signed_bytes::<T>(&body));
         Signed {
             value,
@@ -189,7 +189,7 @@ mod tests {
     #[test]
     fn fields_of_a_newer_version_survive() {
         let me = Identity::generate();
-        let mut body = postcard::to_stdvec(&TestStatement("cake".into())).unwrap();
+        let mut body = postcard::to_vec(&TestStatement("cake".into())).unwrap();
         body.push(7);
         let signature = me.sign(&signed_bytes::<TestStatement>(&body));
         let bytes = [&signature[..], &body].concat();

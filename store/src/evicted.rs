@@ -46,7 +46,7 @@ impl RecentEvictions {
     pub(crate) fn save(&self, dir: &Path) {
         let times = self.times.lock();
         let rows: Vec<_> = times.iter().map(|(key, at)| (at, key)).collect();
-        let bytes = postcard::to_stdvec(&rows).expect("plain data always encodes");
+        let bytes = postcard::to_vec(&rows).expect("plain data always encodes");
         drop(times);
         let file = dir.join(FILE);
         if let Err(error) = atomic_file::replace_unsynced(&file, bytes, DEFAULT_MODE) {

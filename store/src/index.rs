@@ -903,7 +903,7 @@ fn removal_key(change: &MetadataChange) -> Option<(u8, Vec<u8>)> {
 }
 
 fn encode<T: Serialize>(row: &T) -> Vec<u8> {
-    postcard::to_stdvec(row).expect("a row is made of plain data, which always encodes")
+    postcard::to_vec(row).expect("a row is made of plain data, which always encodes")
 }
 
 /// Decodes a value. `kind` names it in the error.

@@ -179,8 +179,8 @@ impl Manifest {
         let manifest = Self::new(
             NarHash::from_bytes(array_at(head, 8)),
             FileHash::from_bytes(array_at(head, 48)),
-            chunks.chunks_exact(ENTRY_LEN).map(decode_entry).collect(),
-            listing.chunks_exact(ENTRY_LEN).map(decode_entry).collect(),
+            chunks.as_chunks().0.iter().map(decode_entry).collect(),
+            listing.as_chunks().0.iter().map(decode_entry).collect(),
         )?;
         if (manifest.nar_size, manifest.file_size) != (u64_at(head, 40), u64_at(head, 80)) {
             return Err(ManifestError::Sizes);
@@ -195,7 +195,7 @@ fn has_valid_lengths(entry: &ManifestEntry) -> bool {
     (1..=CHUNK_LEN_MAX).contains(&raw_len) && (1..=frame_len_max(raw_len)).contains(&frame_len)
 }
 
-fn decode_entry(bytes: &[u8]) -> ManifestEntry {
+fn decode_entry(bytes: &[u8; ENTRY_LEN]) -> ManifestEntry {
     ManifestEntry {
         id: ChunkId::from_bytes(array_at(bytes, 0)),
         raw_len: u32_at(bytes, 32),

@@ -352,7 +352,7 @@ pub struct UploadName {
 impl MetadataRow {
     /// The row's bytes (postcard).
     pub fn encode(&self) -> Vec<u8> {
-        postcard::to_stdvec(self).expect("a row is made of plain data, which always encodes")
+        postcard::to_vec(self).expect("a row is made of plain data, which always encodes")
     }
 
     pub fn decode(bytes: &[u8]) -> Option<Self> {
@@ -432,13 +432,13 @@ mod tests {
             info: row.info.clone(),
             published_at: 7,
         };
-        let older_bytes = postcard::to_stdvec(&older).expect("plain data");
+        let older_bytes = postcard::to_vec(&older).expect("plain data");
         assert_eq!(postcard::from_bytes(&older_bytes), Ok(row.clone()));
-        assert_eq!(postcard::to_stdvec(&row), Ok(older_bytes.clone()));
+        assert_eq!(postcard::to_vec(&row), Ok(older_bytes.clone()));
 
         row.info.other_lines = ["Provenance: {}", "Sig: k:AAAA"].into_iter().collect();
         row.pushers.add_latest(Default::default());
-        let bytes = postcard::to_stdvec(&row).expect("plain data");
+        let bytes = postcard::to_vec(&row).expect("plain data");
         assert!(bytes.starts_with(&older_bytes) && bytes.len() > older_bytes.len());
         assert_eq!(postcard::from_bytes::<PathRowV1>(&bytes), Ok(older));
         let row = MetadataRow {

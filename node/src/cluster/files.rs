@@ -295,7 +295,7 @@ impl ClusterFiles {
     }
 
     pub(crate) fn write_invites(&self, invites: &InviteTable) -> Result<()> {
-        let bytes = postcard::to_stdvec(invites).expect("plain data");
+        let bytes = postcard::to_vec(invites).expect("plain data");
         self.write(INVITES, &bytes, FileSecrecy::Secret)
     }
 
@@ -318,7 +318,7 @@ impl ClusterFiles {
     }
 
     pub(crate) fn write_open_tickets(&self, tickets: &BTreeMap<NodeId, InviteTerms>) -> Result<()> {
-        let bytes = postcard::to_stdvec(tickets).expect("plain data");
+        let bytes = postcard::to_vec(tickets).expect("plain data");
         self.write(OPEN_TICKETS, &bytes, FileSecrecy::Secret)
     }
 

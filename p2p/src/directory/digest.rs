@@ -151,7 +151,7 @@ impl Directory {
 }
 
 fn hash(kind: &str, row: impl serde::Serialize) -> u128 {
-    let encoded = postcard::to_stdvec(&(kind, row)).expect("plain data");
+    let encoded = postcard::to_vec(&(kind, row)).expect("plain data");
     let hash = blake3::hash(&encoded);
     let first = hash.as_bytes().first_chunk().expect("16 of 32 bytes");
     u128::from_le_bytes(*first)

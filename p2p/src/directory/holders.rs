@@ -181,9 +181,11 @@ impl HolderSets {
 
 /// Encodes node numbers as varints, since most holders have low numbers.
 fn encode(members: &[u32]) -> Vec<u8> {
-    members.iter().fold(Vec::new(), |bytes, member| {
-        postcard::to_extend(member, bytes).expect("plain data")
-    })
+    let mut bytes = Vec::new();
+    for member in members {
+        postcard::to_extend(member, &mut bytes).expect("plain data");
+    }
+    bytes
 }
 
 fn decode(mut bytes: &[u8]) -> impl Iterator<Item = u32> {

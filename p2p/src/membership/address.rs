@@ -99,7 +99,7 @@ mod tests {
             ("/ip4/192.0.2.1\n/x", false),
         ] {
             assert_eq!(NodeAddress::new(text, node).is_ok(), good, "{text:?}");
-            let wire = postcard::to_stdvec(&(text, node)).unwrap();
+            let wire = postcard::to_vec(&(text, node)).unwrap();
             let read = postcard::from_bytes::<NodeAddress>(&wire);
             assert_eq!(read.is_ok(), good, "{text:?}");
         }

@@ -76,7 +76,7 @@ impl CloneDetector {
             of_sender: Signed::new(note, &self.identity),
             of_receiver: kept.cloned().collect(),
         };
-        let mut bytes = postcard::to_stdvec(&notes).expect("notes are plain data");
+        let mut bytes = postcard::to_vec(&notes).expect("notes are plain data");
         bytes.extend((bytes.len() as u16).to_be_bytes());
         bytes.extend(MARK);
         if message.len() + bytes.len() <= GATE_MESSAGE_LEN_MAX {

@@ -41,7 +41,7 @@ impl ClusterGenesis {
 
     /// **Shape**: postcard.
     pub fn encode(&self) -> Vec<u8> {
-        postcard::to_stdvec(self).expect("a genesis is plain data")
+        postcard::to_vec(self).expect("a genesis is plain data")
     }
 
     /// Accepts only the canonical output of [`Self::encode`], so that a record has exactly one id.

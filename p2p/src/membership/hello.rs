@@ -158,7 +158,7 @@ pub(super) fn has_both_marks<T: for<'de> Deserialize<'de>>(bytes: &[u8]) -> bool
 }
 
 fn encode<T: Serialize>(message: &T) -> Vec<u8> {
-    postcard::to_stdvec(&(VERSION, message)).expect("messages are plain data")
+    postcard::to_vec(&(VERSION, message)).expect("messages are plain data")
 }
 
 /// Decodes a message. Trailing bytes are ignored, since they are fields of a newer program.

@@ -331,13 +331,13 @@ mod tests {
     fn a_table_survives_its_file() {
         let mut invites = table(2);
         invites.redeem(KEY, node(10), DAY).unwrap();
-        let bytes = postcard::to_stdvec(&invites).unwrap();
+        let bytes = postcard::to_vec(&invites).unwrap();
         assert_eq!(postcard::from_bytes::<InviteTable>(&bytes), Ok(invites));
     }
 
     #[test]
     fn a_file_with_a_key_twice_is_refused() {
-        let bytes = postcard::to_stdvec(&[invite(KEY, 1), invite(KEY, 2)].to_vec()).unwrap();
+        let bytes = postcard::to_vec(&[invite(KEY, 1), invite(KEY, 2)].to_vec()).unwrap();
         assert!(postcard::from_bytes::<InviteTable>(&bytes).is_err());
     }
 

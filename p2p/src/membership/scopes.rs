@@ -405,7 +405,7 @@ mod tests {
         let many: Vec<CachePattern> = (0..17).map(|i| pattern(&format!("c{i}"))).collect();
         let error = Scopes::new(many.clone(), Vec::new());
         assert_eq!(error, Err(ScopesError::Count(17)));
-        let wire = postcard::to_stdvec(&(many, Vec::<CachePattern>::new())).unwrap();
+        let wire = postcard::to_vec(&(many, Vec::<CachePattern>::new())).unwrap();
         assert!(postcard::from_bytes::<Scopes>(&wire).is_err());
     }
 
@@ -424,7 +424,7 @@ mod tests {
         fn encodings_read_back(read in prop::collection::vec("[a-z*]{1,9}", 0..=16)) {
             let read = read.iter().map(|text| pattern(text)).collect();
             let scopes = Scopes::new(read, vec![CachePattern::any()]).unwrap();
-            let wire = postcard::to_stdvec(&scopes).unwrap();
+            let wire = postcard::to_vec(&scopes).unwrap();
             prop_assert_eq!(postcard::from_bytes::<Scopes>(&wire), Ok(scopes));
         }
     }
@@ -432,7 +432,7 @@ mod tests {
     #[test]
     fn keyless_scopes_are_a_pattern_to_older_versions() {
         let keyless = Scopes::all().keyless().unwrap();
-        let bytes = postcard::to_stdvec(&keyless).unwrap();
+        let bytes = postcard::to_vec(&keyless).unwrap();
         let lists: (Vec<&str>, Vec<&str>) = postcard::from_bytes(&bytes).unwrap();
         assert_eq!(lists, (vec!["*", "-no-key"], vec!["*"]));
         assert_eq!(postcard::from_bytes(&bytes), Ok(keyless));
@@ -441,7 +441,7 @@ mod tests {
     #[test]
     fn the_right_to_public_caches_is_a_list_of_names_to_older_versions() {
         let public = scopes(&["-public"], &["team"]).with_public_names([pattern("main")]);
-        let bytes = postcard::to_stdvec(&public).unwrap();
+        let bytes = postcard::to_vec(&public).unwrap();
         let lists: (Vec<&str>, Vec<&str>) = postcard::from_bytes(&bytes).unwrap();
         assert_eq!(lists, (vec!["--main", "-public", "main"], vec!["team"]));
         assert_eq!(postcard::from_bytes(&bytes).as_ref(), Ok(&public));

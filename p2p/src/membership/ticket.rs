@@ -146,7 +146,7 @@ impl Ticket {
             seed: *self.key.seed(),
             kind: self.kind.clone(),
         };
-        let mut bytes = postcard::to_stdvec(&payload).expect("a ticket is plain data");
+        let mut bytes = postcard::to_vec(&payload).expect("a ticket is plain data");
         bytes.extend(checksum(&bytes));
         format!("{PREFIX}{}", BASE32.encode(&bytes))
     }

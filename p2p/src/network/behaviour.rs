@@ -1,5 +1,10 @@
 //! Configures the libp2p protocols that members speak: gossip, control requests, bulk streams and NAT traversal.
 
+#![allow(
+    unreachable_code,
+    reason = "libp2p's derive forwards events that cannot occur"
+)]
+
 use std::error::Error;
 use std::hash::{BuildHasher, RandomState};
 use std::time::Duration;

@@ -27,7 +27,7 @@ impl KeyGrantPlaintext {
         to: &SealingKey,
         random: [u8; 32],
     ) -> Result<Vec<u8>, SealError> {
-        let encoded = Zeroizing::new(postcard::to_stdvec(self).expect("plain data"));
+        let encoded = Zeroizing::new(postcard::to_vec(self).expect("plain data"));
         to.seal(context, &encoded, random)
     }
 

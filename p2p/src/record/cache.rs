@@ -25,7 +25,7 @@ impl CacheGenesis {
     ///
     /// **Shape**: the first 16 bytes of BLAKE3 over `attic-node cache 1` and the record.
     pub fn cache_id(&self) -> CacheId {
-        let encoded = postcard::to_stdvec(self).expect("plain data");
+        let encoded = postcard::to_vec(self).expect("plain data");
         let hash = blake3::hash(&[CACHE_ID_CONTEXT, &encoded].concat());
         let bytes = hash.as_bytes().first_chunk().expect("16 of 32 bytes");
         CacheId::from_bytes(*bytes)
@@ -158,7 +158,7 @@ impl CacheConfig {
 
     /// Whether the encoding is so long that members would refuse to read it.
     pub fn is_too_long(&self) -> bool {
-        postcard::to_stdvec(self).expect("plain data").len() > Self::LEN_MAX
+        postcard::to_vec(self).expect("plain data").len() > Self::LEN_MAX
     }
 }
 

@@ -44,7 +44,7 @@ impl MemberContact {
 
     pub(crate) fn encode(&self) -> Vec<u8> {
         let addresses: Vec<Vec<u8>> = self.addresses.iter().map(Multiaddr::to_vec).collect();
-        postcard::to_stdvec(&(&self.agent, addresses, self.hub)).expect("plain data")
+        postcard::to_vec(&(&self.agent, addresses, self.hub)).expect("plain data")
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {

@@ -109,32 +109,32 @@ impl PathRecord {
             ca: info.ca.as_ref().map(ContentAddress::as_str),
             signatures: info.signatures.iter().map(WireSignature::new).collect(),
         };
-        let mut encoded = postcard::to_stdvec(&wire).expect("plain data");
+        let mut encoded = postcard::to_vec(&wire).expect("plain data");
         let other_lines_fit = encoded.len() + info.other_lines.len() <= LEN_WITH_OTHER_LINES_MAX;
         // The trailing fields are optional but have no tags, so each one is written if it or any later one is needed.
         let has_origin = self.origin != OriginalPush::Unstated || self.seen_quarantine.is_some();
         let has_lines = has_origin || (other_lines_fit && !info.other_lines.is_empty());
         let has_renews = has_lines || !self.renews.is_empty();
         if has_renews || self.used_at != UnixTime(0) {
-            encoded = postcard::to_extend(&self.used_at, encoded).expect("plain data");
+            postcard::to_extend(&self.used_at, &mut encoded).expect("plain data");
         }
         if has_renews {
-            encoded = postcard::to_extend(&self.renews, encoded).expect("plain data");
+            postcard::to_extend(&self.renews, &mut encoded).expect("plain data");
         }
         if has_lines {
             let mut lines: Vec<&str> = Vec::new();
             if other_lines_fit {
                 lines.extend(info.other_lines.iter());
             }
-            encoded = postcard::to_extend(&lines, encoded).expect("plain data");
+            postcard::to_extend(&lines, &mut encoded).expect("plain data");
         }
         if has_origin {
-            encoded = postcard::to_extend(&self.origin, encoded).expect("plain data");
+            postcard::to_extend(&self.origin, &mut encoded).expect("plain data");
         }
         if let Some(seen) = self.seen_quarantine {
-            encoded = postcard::to_extend(&seen, encoded).expect("plain data");
+            postcard::to_extend(&seen, &mut encoded).expect("plain data");
             if !self.pushers.is_empty() {
-                encoded = postcard::to_extend(&self.pushers, encoded).expect("plain data");
+                postcard::to_extend(&self.pushers, &mut encoded).expect("plain data");
             }
         }
         encoded

@@ -36,11 +36,11 @@ impl MemberPresence {
 
     /// Fields are encoded by position. Trailing ones that have their default are left out.
     pub(crate) fn encode(&self) -> Vec<u8> {
-        let encoded = postcard::to_stdvec(&(self.at, self.is_temporary)).expect("plain data");
+        let mut encoded = postcard::to_vec(&(self.at, self.is_temporary)).expect("plain data");
         let offer = (self.abilities, self.policy);
         if self.is_paused || self.is_spared_as_relay || self.is_wireless {
             let rest = (offer, self.is_paused, self.is_spared_as_relay);
-            let mut encoded = postcard::to_extend(&rest, encoded).expect("plain data");
+            postcard::to_extend(&rest, &mut encoded).expect("plain data");
             if self.is_wireless {
                 encoded.push(true.into());
             }
@@ -49,7 +49,8 @@ impl MemberPresence {
         if self.abilities == MemberAbilities::default() && self.policy == CopyPolicy::default() {
             return encoded;
         }
-        postcard::to_extend(&offer, encoded).expect("plain data")
+        postcard::to_extend(&offer, &mut encoded).expect("plain data");
+        encoded
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {

@@ -36,7 +36,7 @@ impl SignatureNotes {
             paths.push((note.hash, signatures));
         }
         let wire: WireAddedSignatures<'_> = (self.cache, self.ended_keys.clone(), paths);
-        postcard::to_stdvec(&wire).expect("plain data")
+        postcard::to_vec(&wire).expect("plain data")
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Option<Self> {

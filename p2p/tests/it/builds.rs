@@ -102,6 +102,6 @@ fn a_flood_of_claims_and_results_is_bounded() {
     for number in 0..10 * CLAIMS_MAX {
         claims.propose(build(number), CACHE, START);
     }
-    let sent = postcard::to_stdvec(&claims.report(UnixMillis(u64::MAX))).unwrap();
+    let sent = postcard::to_vec(&claims.report(UnixMillis(u64::MAX))).unwrap();
     assert!(sent.len() < REQUEST_LEN_MAX);
 }

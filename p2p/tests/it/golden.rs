@@ -278,7 +278,7 @@ fn golden_membership() {
     let invite = Invite::new(invite_key().id(), terms(), 3).unwrap();
     invites.add(invite, NOW).unwrap();
     invites.redeem(invite_key().id(), node(9), NOW).unwrap();
-    let encode = |invites: &InviteTable| postcard::to_stdvec(invites).unwrap();
+    let encode = |invites: &InviteTable| postcard::to_vec(invites).unwrap();
     golden.check("invites", invites, encode, |bytes| {
         postcard::from_bytes(bytes)
     });
@@ -633,7 +633,7 @@ fn a_heartbeat_has_the_abilities_that_0_9_0_requires() {
 }
 
 fn abilities(bits: u64) -> MemberAbilities {
-    postcard::from_bytes(&postcard::to_stdvec(&bits).unwrap()).unwrap()
+    postcard::from_bytes(&postcard::to_vec(&bits).unwrap()).unwrap()
 }
 
 fn position(seq: u64) -> SegmentPosition {

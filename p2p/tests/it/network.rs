@@ -638,7 +638,7 @@ async fn unsent_gossip_is_counted_and_reported() {
     a.publish("first").await;
     let network = a.network.clone();
     let publisher = tokio::spawn(async move {
-        for number in 0.. {
+        for number in 0..=u64::MAX {
             // Eventually fails with congestion.
             let _ = network.publish(&topic(), longest_message(number)).await;
         }

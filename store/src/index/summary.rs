@@ -108,7 +108,7 @@ impl Drop for CacheSummaryTable {
         let paths: u64 = by_cache.values().map(|summary| summary.totals.paths).sum();
         if paths >= SAVED_PATHS_MIN
             && let Some(seal) = IndexSealGuard::read(&self.index_dir)
-            && let Ok(body) = postcard::to_stdvec(&*by_cache)
+            && let Ok(body) = postcard::to_vec(&*by_cache)
         {
             let bytes = [&seal[..], &checksum(&body).to_le_bytes(), &body].concat();
             // Without the file, the next start counts again.

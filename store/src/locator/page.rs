@@ -36,8 +36,8 @@ impl PageEntry {
         let mut bytes = [0; ENTRY_LEN];
         bytes[..32].copy_from_slice(self.id.as_bytes());
         let numbers = [self.pack, self.offset, self.raw_len, self.frame_len];
-        for (part, number) in bytes[32..].chunks_exact_mut(4).zip(numbers) {
-            part.copy_from_slice(&number.to_le_bytes());
+        for (part, number) in bytes[32..].as_chunks_mut().0.iter_mut().zip(numbers) {
+            *part = number.to_le_bytes();
         }
         bytes
     }
@@ -46,8 +46,8 @@ impl PageEntry {
 /// Encodes at most [`ENTRIES_PER_PAGE`] entries as a page.
 pub(super) fn encode(entries: &[PageEntry], seed: u64) -> [u8; PAGE_LEN] {
     let mut bytes = [0; PAGE_LEN];
-    for (part, entry) in bytes[..CHECK_AT].chunks_exact_mut(ENTRY_LEN).zip(entries) {
-        part.copy_from_slice(&entry.encode());
+    for (part, entry) in bytes[..CHECK_AT].as_chunks_mut().0.iter_mut().zip(entries) {
+        *part = entry.encode();
     }
     let check = XxHash3_64::oneshot_with_seed(seed, &bytes[..CHECK_AT]);
     bytes[CHECK_AT..CHECK_AT + 8].copy_from_slice(&check.to_le_bytes());

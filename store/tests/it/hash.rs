@@ -106,7 +106,7 @@ fn hashes_are_text_in_json_and_bare_bytes_in_postcard() {
     let json = "\"sha256:0mdqa9w1p6cmli6976v4wi0sw9r4p5prkj7lzfd1877wk11c9c73\"";
     assert_eq!(serde_json::to_string(&hash).unwrap(), json);
     assert_eq!(serde_json::from_str::<NarHash>(json).unwrap(), hash);
-    let bytes = postcard::to_stdvec(&hash).unwrap();
+    let bytes = postcard::to_vec(&hash).unwrap();
     assert_eq!(bytes, hash.as_bytes());
     assert_eq!(postcard::from_bytes::<NarHash>(&bytes).unwrap(), hash);
     assert!(postcard::from_bytes::<NarHash>(&bytes[1..]).is_err());

@@ -432,7 +432,7 @@ proptest! {
     fn serialised_forms_round_trip(info in any_narinfo()) {
         let json = serde_json::to_string(&info).unwrap();
         prop_assert_eq!(&serde_json::from_str::<NarInfo>(&json).unwrap(), &info);
-        let bytes = postcard::to_stdvec(&info).unwrap();
+        let bytes = postcard::to_vec(&info).unwrap();
         prop_assert_eq!(&postcard::from_bytes::<NarInfo>(&bytes).unwrap(), &info);
     }
 

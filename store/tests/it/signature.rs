@@ -242,7 +242,7 @@ proptest! {
     fn any_text_is_a_signature_that_prints_back_or_an_error(text in "[ -~]{0,8}:[A-Za-z0-9+/]{85,86}={0,3}") {
         if let Ok(signature) = text.parse::<Signature>() {
             assert_eq!(signature.to_string(), text);
-            assert_eq!(postcard::from_bytes::<Signature>(&postcard::to_stdvec(&signature).unwrap()).unwrap(), signature);
+            assert_eq!(postcard::from_bytes::<Signature>(&postcard::to_vec(&signature).unwrap()).unwrap(), signature);
         }
     }
 }

@@ -109,11 +109,11 @@ fn paths_are_text_in_every_format_and_hash_parts_are_bytes_in_postcard() {
         serde_json::to_string(&path).unwrap(),
         format!("\"{HASH}-a\"")
     );
-    let bytes = postcard::to_stdvec(&path).unwrap();
+    let bytes = postcard::to_vec(&path).unwrap();
     assert_eq!(bytes[1..], *format!("{HASH}-a").as_bytes());
     assert_eq!(postcard::from_bytes::<StorePath>(&bytes).unwrap(), path);
     assert_eq!(
-        postcard::to_stdvec(path.hash()).unwrap(),
+        postcard::to_vec(path.hash()).unwrap(),
         path.hash().as_bytes()
     );
     assert!(serde_json::from_str::<StorePath>("\"../../etc/passwd\"").is_err());

@@ -58,8 +58,8 @@ impl TraceHasher {
         let mut bytes = [0; 33];
         bytes[0] = what as u8;
         bytes[1..9].copy_from_slice(&(now.as_nanos() as u64).to_le_bytes());
-        for (slot, number) in bytes[9..].chunks_exact_mut(8).zip(numbers) {
-            slot.copy_from_slice(&number.to_le_bytes());
+        for (slot, number) in bytes[9..].as_chunks_mut::<8>().0.iter_mut().zip(numbers) {
+            *slot = number.to_le_bytes();
         }
         self.hasher.update(&bytes);
     }

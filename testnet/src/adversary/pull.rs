@@ -16,7 +16,7 @@ pub(super) fn false_reply() -> Bytes {
     let frame = FrameEncoder::new().encode(&chunk).expect("a chunk");
     let chunks: [(u32, &[u8]); 1] = [(chunk.len() as u32, &frame)];
     let reply = (PULL, CHUNKS, &chunks[..]);
-    postcard::to_stdvec(&reply).expect("plain data").into()
+    postcard::to_vec(&reply).expect("plain data").into()
 }
 
 /// The enum tag of pull requests and responses.

@@ -11,9 +11,7 @@ use super::mode::AdversaryMode;
 ///
 /// **Shape**: postcard of an enum's first variant with bytes in it.
 pub(super) fn wrap(bytes: &[u8]) -> Bytes {
-    postcard::to_stdvec(&(0u8, bytes))
-        .expect("plain data")
-        .into()
+    postcard::to_vec(&(0u8, bytes)).expect("plain data").into()
 }
 
 /// The inverse of [`wrap`]; `None` for other messages.

@@ -68,11 +68,11 @@ fn make(mib: u64, take: impl FnMut(&[u8]) -> Result<()>) -> Result<(NarHash, u64
 
 /// A random bit in each byte.
 fn fill(block: &mut [u8], seed: &mut TestRng) {
-    for eight in block.chunks_exact_mut(64) {
+    for eight in block.as_chunks_mut::<64>().0 {
         let bits = seed.bits();
-        for (number, word) in eight.chunks_exact_mut(8).enumerate() {
+        for (number, word) in eight.as_chunks_mut::<8>().0.iter_mut().enumerate() {
             let spread = (bits >> number) & 0x0101_0101_0101_0101;
-            word.copy_from_slice(&spread.to_le_bytes());
+            *word = spread.to_le_bytes();
         }
     }
 }

@@ -223,7 +223,7 @@ impl PeerAddresses {
 
 impl PeerQuery {
     pub(crate) fn encode(&self) -> Bytes {
-        postcard::to_stdvec(self).expect("plain data").into()
+        postcard::to_vec(self).expect("plain data").into()
     }
 
     /// Returns `None` for malformed input or an overlong list.
@@ -250,7 +250,7 @@ impl PeerQuery {
 
 impl PeerReply {
     pub(crate) fn encode(&self) -> Bytes {
-        postcard::to_stdvec(self).expect("plain data").into()
+        postcard::to_vec(self).expect("plain data").into()
     }
 
     /// Builds a `Paths` reply. Records that would exceed the size limit become `None`.

@@ -562,7 +562,7 @@ impl BucketModel {
 
 /// Looks for one pack.
 fn check_one_pack(packs: BitSet, checked: &mut BitSet, existing: &mut BitSet, left: BitSet) {
-    let one = left & left.wrapping_neg();
+    let one = left.isolate_lowest_one();
     *checked |= one;
     *existing |= packs & one;
 }

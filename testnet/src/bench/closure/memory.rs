@@ -80,7 +80,7 @@ fn upload(node: &TestNode, shape: SyntheticClosure) -> String {
 /// Bytes that compress to an eighth, and of which no chunk repeats.
 fn compressible(seed: &mut TestRng, len: usize) -> Vec<u8> {
     let mut bytes = vec![0; len];
-    for block in bytes.chunks_exact_mut(1024) {
+    for block in bytes.as_chunks_mut::<1024>().0 {
         block[..128].copy_from_slice(&seed.bytes(128));
     }
     bytes

@@ -595,7 +595,7 @@ fn an_interrupted_gc_is_finished_by_the_next_run() {
     let proxy = FaultProxy::new(server.access().address(), move |head| {
         // Skip the many requests of the bucket check that precedes GC.
         let counts = !head.target.contains("check");
-        let left = burning.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |left| {
+        let left = burning.try_update(Ordering::SeqCst, Ordering::SeqCst, |left| {
             (counts && left != usize::MAX).then(|| left.wrapping_sub(1))
         });
         match left {
