@@ -15,7 +15,7 @@ export LC_ALL=C
 
 garage_version=2.5.0
 garage_packaged=2.2.0
-moto_version=5.2.5
+moto_version=5.2.7
 cache=${XDG_CACHE_HOME:-$HOME/.cache}
 
 garage() {

@@ -34,7 +34,7 @@ trap 'rm -rf "$work"' EXIT
 
 # The mirror of Debian itself, not of its security updates or of another vendor.
 configured=$(cat /etc/apt/sources.list /etc/apt/sources.list.d/*.{list,sources} 2>/dev/null |
-  grep -vE '^[[:space:]]*#' | grep -m 1 -oE '[a-z+]+:[^[:space:]]+/debian/?([[:space:]]|$)' || true)
+  grep -vE '^[[:space:]]*#' | grep -oE '[a-z+]+:[^[:space:]]+/debian/?([[:space:]]|$)' || true)
 read -r mirror _ <<<"${configured:-http://deb.debian.org/debian}"
 keyring=
 for file in /usr/share/keyrings/debian-archive-keyring.{pgp,gpg}; do

@@ -36,7 +36,7 @@ missing=()
 for package in "${packages[@]}"; do
   # nginx comes in several packages; any of them will do.
   [ "$package" = nginx-light ] && command -v nginx >/dev/null && continue
-  dpkg-query -W -f '${db:Status-Status}\n' "$package" 2>/dev/null | grep -qx installed ||
+  grep -qx installed < <(dpkg-query -W -f '${db:Status-Status}\n' "$package" 2>/dev/null) ||
     missing+=("$package")
 done
 if [ ${#missing[@]} -gt 0 ]; then
