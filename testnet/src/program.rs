@@ -344,13 +344,14 @@ pub fn run_on_terminal(command: &Command) -> ProgramOutcome {
     run(script.env("TERM", "xterm"))
 }
 
-/// The program under test: `ATTIC_NODE_BIN`, or what cargo built beside the running test.
+/// The program under test: `ATTIC_NODE_BIN`, or what cargo has built with the running test's profile.
 pub fn attic_node() -> PathBuf {
     if let Some(path) = env::var_os("ATTIC_NODE_BIN") {
         return PathBuf::from(path);
     }
     let exe = env::current_exe().expect("a program knows where it is");
-    let dirs = exe.ancestors().skip(1).take(2);
+    // A test lies in `build/PACKAGE/HASH/out` below the profile's folder.
+    let dirs = exe.ancestors().skip(1).take(5);
     let found = dirs.map(|dir| dir.join("attic-node")).find(|p| p.is_file());
     found.expect("no attic-node beside this program\nhint: cargo build --workspace --bins")
 }
