@@ -50,7 +50,7 @@ impl CiJob {
             {
                 return Ok(client);
             }
-            sleep(Duration::from_millis(20)).await;
+            sleep(Duration::from_millis(5)).await;
         }
         let log = node.log();
         let message = format!("the job's node did not start: {}", log.trim());

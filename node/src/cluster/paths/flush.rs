@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use attic_p2p::ids::NodeId;
 use attic_p2p::reconcile::{SyncRequest, SyncResponse, group_mask};
+use attic_store::Backoff;
 use futures::StreamExt;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
@@ -86,10 +87,32 @@ pub(crate) async fn catch_up(context: &ClusterContext) -> bool {
     let has_compared = |peer: &NodeId| context.view.replica().has_compared(*peer);
     let deadline = Instant::now() + DELIVERY_TIMEOUT;
     let is_awaited = |peer: &NodeId| !has_compared(peer) && !context.is_silent(*peer);
+    let mut polls = 0;
     while peers.iter().any(is_awaited) && Instant::now() < deadline {
-        sleep(POLL_INTERVAL).await;
+        sleep(POLL_PAUSES.pause(polls)).await;
+        polls += 1;
     }
     peers.iter().any(has_compared)
+}
+
+/// Returns whether a member replies, and this node has all of its log. It waits little longer than a round trip, and
+/// not at all for a member that is known to be silent.
+pub(crate) async fn has_whole_log_of(context: &ClusterContext, peer: NodeId) -> bool {
+    if !context.is_reachable(peer) {
+        return false;
+    }
+    let check = async {
+        let Some(seq) = log_end_at(context, peer, peer).await else {
+            return false;
+        };
+        // The latest segments may be on their way.
+        while context.view.is_missing(peer, seq) {
+            sleep(POLL_PAUSES.first).await;
+        }
+        true
+    };
+    let limit = CHECK_TIMEOUT + context.round_trip(&peer);
+    timeout(limit, check).await.unwrap_or(false)
 }
 
 /// Lists the connected members except CI jobs, which cannot pass records on. Returns `None` if no such member exists.
@@ -125,34 +148,43 @@ async fn log_reaches(
     seq: u64,
     time_limit: Duration,
 ) -> bool {
-    // Tips are requested for groups of nodes, and only this node's group is of interest.
-    let groups = group_mask(&context.me);
-    let request = SyncLogs(SyncRequest::Tips { groups }.encode());
     let link = context.network.link(peer);
     let mut reached = 0;
     let mut advanced_at = Instant::now();
     let mut polls = 0;
-    while (polls < POLLS_MIN || advanced_at.elapsed() < time_limit)
-        && let Ok(Ok(bytes)) = link
-            .wait(
-                time_limit,
-                context.call_unless_silent(peer, request.clone()),
-            )
+    let mut polls_in_vain = 0;
+    while (polls_in_vain < POLLS_MIN || advanced_at.elapsed() < time_limit)
+        && let Ok(Some(end)) = link
+            .wait(time_limit, log_end_at(context, peer, context.me))
             .await
-        && let Ok(SyncResponse::Tips { tips, .. }) = SyncResponse::decode(&bytes)
     {
-        match tips.iter().find(|tip| tip.node == context.me) {
-            Some(tip) if tip.seq >= seq => return true,
-            Some(tip) if tip.seq > reached => {
-                reached = tip.seq;
-                advanced_at = Instant::now();
-                polls = 0;
-            }
-            Some(_) | None => polls += 1,
+        if end >= seq {
+            return true;
         }
-        sleep(POLL_INTERVAL).await;
+        if end > reached {
+            reached = end;
+            advanced_at = Instant::now();
+            polls_in_vain = 0;
+        } else {
+            polls_in_vain += 1;
+        }
+        sleep(POLL_PAUSES.pause(polls)).await;
+        polls += 1;
     }
     false
+}
+
+/// Asks a peer where its copy of `author`'s log ends. Returns `None` if the peer is silent or the request fails.
+async fn log_end_at(context: &ClusterContext, peer: NodeId, author: NodeId) -> Option<u64> {
+    // Tips are requested for groups of nodes, and only the author's group is of interest.
+    let groups = group_mask(&author);
+    let request = SyncLogs(SyncRequest::Tips { groups }.encode());
+    let bytes = context.call_unless_silent(peer, request).await.ok()?;
+    let Ok(SyncResponse::Tips { tips, .. }) = SyncResponse::decode(&bytes) else {
+        return None;
+    };
+    let tip = tips.iter().find(|tip| tip.node == author);
+    Some(tip.map_or(0, |tip| tip.seq))
 }
 
 /// Waits until `nodes` have this node's current log, and returns those that do not get it in time.
@@ -176,7 +208,13 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(4);
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 /// After this long, peers have this node's records anyway, because they compare logs periodically.
 const SPREAD_MILLIS: u64 = 30_000;
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// A neighbour has a record within milliseconds, so the first pauses are short.
+const POLL_PAUSES: Backoff = Backoff {
+    first: Duration::from_millis(4),
+    max: Duration::from_millis(50),
+};
+/// How long [`has_whole_log_of`] waits, beyond the round trip.
+const CHECK_TIMEOUT: Duration = Duration::from_millis(50);
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// On a slow link, polls queue behind the log segments. Counting polls thus adapts the timeout to the link's speed.
 const POLLS_MIN: u32 = 20;

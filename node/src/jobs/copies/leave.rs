@@ -12,7 +12,7 @@ use attic_p2p::control::REQUEST_DEADLINE;
 use attic_p2p::copies::{KeepReply, SearchGoal};
 use attic_p2p::ids::CacheId;
 use attic_p2p::progress::{QUOTA_BYTES, RATE_SPAN};
-use attic_store::StoreError;
+use attic_store::{Backoff, StoreError};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::caches::rows::for_each_row;
@@ -103,7 +103,7 @@ pub(crate) async fn hand_over_all(
         }
         transfers.retain(|_, paths| !paths.is_empty());
         if !transfers.is_empty() {
-            sleep(PAUSE).await;
+            progress.pause().await;
         }
     }
     let remaining: usize = transfers.values().map(Vec::len).sum();
@@ -139,7 +139,7 @@ pub(crate) async fn hand_over_attachments(
             return Ok(refused);
         }
         paths = in_transfer.into_iter().collect();
-        sleep(PAUSE).await;
+        progress.pause().await;
     }
 }
 
@@ -246,6 +246,7 @@ struct ProgressTimeout<'a> {
     sent: u64,
     /// Whether a request may have timed out behind this node's own uploads, which looks like a refusal.
     has_timed_out: bool,
+    rounds: u32,
 }
 
 impl ProgressTimeout<'_> {
@@ -256,11 +257,18 @@ impl ProgressTimeout<'_> {
             advanced_at: Instant::now(),
             sent: exchange.traffic().total().sent,
             has_timed_out: false,
+            rounds: 0,
         }
     }
 
     fn record_progress(&mut self) {
         self.advanced_at = Instant::now();
+    }
+
+    /// Waits before the next round of requests. The first pauses are short, since small paths are copied quickly.
+    async fn pause(&mut self) {
+        sleep(PAUSES.pause(self.rounds)).await;
+        self.rounds += 1;
     }
 
     /// Returns whether a refusal may be temporary: the member may be starting, handing the same path over, or waiting
@@ -282,4 +290,7 @@ impl ProgressTimeout<'_> {
 }
 
 const RETRY_REFUSALS_FOR: Duration = Duration::from_secs(2);
-const PAUSE: Duration = Duration::from_millis(200);
+const PAUSES: Backoff = Backoff {
+    first: Duration::from_millis(15),
+    max: Duration::from_millis(200),
+};

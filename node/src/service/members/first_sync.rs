@@ -169,5 +169,5 @@ const STALL_TIMEOUT_ALONE: Duration = Duration::from_secs(30);
 const STALL_TIMEOUT_CONNECTED: Duration = Duration::from_secs(180);
 const RETRY_AFTER: Duration = Duration::from_secs(5);
 const POLL_PAUSE_MAX: Duration = Duration::from_millis(500);
-const POLL_PAUSE_MIN: Duration = Duration::from_millis(20);
+const POLL_PAUSE_MIN: Duration = Duration::from_millis(5);
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(300);
