@@ -6,7 +6,6 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
 
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::CacheId;
@@ -50,7 +49,6 @@ use crate::service::state::push_sessions::PushSessionTable;
 use crate::service::state::recent_pushes::RecentPushes;
 use crate::service::state::upstream_downloads::UpstreamCopyQueue;
 use crate::sys::clock::unix_now;
-use crate::sys::expiring_map::ExpiringSet;
 use crate::sys::task::blocking;
 use crate::sys::worker::WorkerFailures;
 
@@ -92,9 +90,6 @@ pub(crate) struct Services {
     pub(crate) tokens: TokenStore,
     pub(crate) oidc_providers: OidcProviders,
     pub(crate) push_log: SubjectPushLog,
-    /// An upload announces its closure to the cluster again, in case a member has removed a part. These paths were
-    /// announced recently and are skipped. The key is the cache's local id and the path's hash.
-    pub(crate) recently_announced: ExpiringSet<(u32, StorePathHash)>,
     /// Held while the node enters or leaves a cluster.
     pub(crate) membership: Arc<tokio::sync::Mutex<()>>,
     /// Cancelled to end the waits of all joins that have begun so far.
@@ -153,7 +148,6 @@ impl Services {
             tokens,
             oidc_providers: OidcProviders::new(&config.oidc, config.proxies()),
             push_log: SubjectPushLog::new(local.data.pushers()),
-            recently_announced: ExpiringSet::new(REANNOUNCE_INTERVAL, ANNOUNCED_MAX),
             membership: Arc::default(),
             join_waits: Mutex::default(),
             unapplied: Mutex::default(),
@@ -340,7 +334,3 @@ impl Services {
             .replace("//[::]:", "//[::1]:")
     }
 }
-
-/// Minimum time between announcements of an individually uploaded path.
-const REANNOUNCE_INTERVAL: Duration = Duration::from_secs(10 * 60);
-const ANNOUNCED_MAX: usize = 1 << 16;

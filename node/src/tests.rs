@@ -23,6 +23,7 @@ mod adversaries;
 mod again;
 mod backlog;
 mod bucket;
+mod cached_references;
 mod contents;
 mod crowds;
 mod deltas;

@@ -33,6 +33,7 @@ pub(crate) mod own_builds;
 pub(crate) mod plan;
 pub(crate) mod private;
 mod quarantine;
+mod renew;
 pub(crate) mod servers;
 pub(crate) mod session_reaper;
 pub(crate) mod sign_for_peer;
@@ -40,7 +41,7 @@ pub(crate) mod signing;
 pub(crate) mod upload;
 pub(crate) mod uses;
 
-/// One request of a caller that may push to a cache. All methods but [`finish`](Self::finish) block on the disk.
+/// One request of a caller that may push to a cache. The methods that are not async block on the disk.
 #[derive(Clone)]
 pub(crate) struct Push {
     services: Arc<Services>,
@@ -68,39 +69,6 @@ impl Push {
             caller,
             cache,
         }
-    }
-
-    /// Treats paths that the cache has already as pushed again, which delays their expiry. `references` are those that
-    /// the client has only fetched. A path may have been removed just before, so look for the paths again afterwards.
-    fn renew(
-        &self,
-        present: &[StorePathHash],
-        references: BTreeSet<StorePathHash>,
-    ) -> PublishResult {
-        // The use is recorded first, because the announcement carries the time of the last use.
-        self.touch(present);
-        self.reannounce(present, references)
-    }
-
-    fn touch(&self, present: &[StorePathHash]) {
-        let now = unix_now();
-        for hash in present {
-            self.services.local.store.touch(&self.cache.name, hash, now);
-        }
-    }
-
-    /// Saves paths from a concurrent removal, which cancels only the announcements that its author has seen.
-    fn reannounce(
-        &self,
-        present: &[StorePathHash],
-        references: BTreeSet<StorePathHash>,
-    ) -> PublishResult {
-        let attribution = PushAttribution {
-            references,
-            ..self.attribution()
-        };
-        let publisher = &self.services.local.publisher;
-        publisher.reannounce(&self.cache, present, &attribution)
     }
 
     /// Tries to free `len` bytes, by having other members take over paths that this node promised to keep.

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use attic_p2p::directory::DirectoryChange;
+use attic_p2p::ids::NodeId;
 use tokio::sync::mpsc;
 
 use crate::cluster::caches::steps::{ApplyStep, ApplySteps, steps_at_start};
@@ -47,15 +48,7 @@ async fn handle_queue(
                 // The new peer may still need keys of caches, which this step grants.
                 run_step(&cluster, ApplyStep::Grants).await;
             }
-            // A large cluster opens and closes connections as needed, so this is routine.
-            ReactorEvent::PeerDown(node)
-                if cluster.context.network.status().is_on_demand(&node) =>
-            {
-                tracing::debug!(%node, "disconnected");
-            }
-            ReactorEvent::PeerDown(node) => {
-                tracing::info!(%node, "a member disconnected");
-            }
+            ReactorEvent::PeerDown(node) => on_peer_down(member, node),
             ReactorEvent::PeerReached(node, address) => member.addresses.remember(node, address),
             ReactorEvent::PeerAdvertised(node, addresses) => {
                 member.addresses.remember_advertised(node, addresses);
@@ -71,12 +64,28 @@ async fn handle_queue(
                 });
             }
             ReactorEvent::LogWritable => {
+                // Any member may have seen the records from before this start.
+                member.announcer.note_lost_contact();
                 let services = Arc::clone(&services);
                 let written = member.blocking(move |member| write_due_records(&services, member));
                 written.await;
                 member.announcer.retry_due.notify_one();
             }
         }
+    }
+}
+
+fn on_peer_down(member: &Member, node: NodeId) {
+    let context = &member.context;
+    // A large cluster opens and closes connections as needed, so this is routine.
+    if context.network.status().is_on_demand(&node) {
+        tracing::debug!(%node, "disconnected");
+    } else {
+        tracing::info!(%node, "a member disconnected");
+    }
+    // A CI job does not come back, and passes no records on.
+    if !context.view.is_temporary(node) {
+        member.announcer.note_lost_contact();
     }
 }
 

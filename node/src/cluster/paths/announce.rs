@@ -8,7 +8,8 @@
 //! all earlier records, and the new push must survive it. So each push gets its own record, unless that of an earlier
 //! push is still unwritten. A record takes 350 to 550 bytes, and supersedes this node's previous one, which the log's
 //! next compaction drops. The paths of one request share one outbox write, which is synced before the response, and
-//! their records are written together. A client that pushes faster than the log is written waits.
+//! their records are written together. A client that pushes faster than the log is written waits. The paths that a push
+//! only needs can often do without a new record; see [`references`].
 //!
 //! Any announcement that is not a push is a [repeat](AnnounceCause::Repeated). It is written only if the cluster has
 //! neither the path nor a removal since its push; an expiry does not count as a removal.
@@ -32,6 +33,7 @@ use crate::caches::SharedCache;
 use crate::caches::announce::{ANNOUNCE_BATCH_LEN, AnnounceCause};
 use crate::cluster::context::ClusterContext;
 use crate::cluster::membership::members::now;
+use crate::cluster::paths::announce::references::WriterContact;
 use crate::cluster::paths::outbox::{Outbox, OutboxEntries};
 use crate::cluster::paths::promises::PromiseLedger;
 use crate::cluster::provenance::is_upstream;
@@ -41,6 +43,7 @@ use crate::sys::log::chain;
 
 pub(crate) mod paged;
 mod publishing;
+mod references;
 mod removal;
 mod stored_nars;
 
@@ -62,6 +65,7 @@ pub(crate) struct PathAnnouncer {
     /// outbox so that they are not treated as removed.
     oversized: Mutex<BTreeSet<PathKey>>,
     last_announced_at: Mutex<Option<Instant>>,
+    contact: Mutex<WriterContact>,
 }
 
 impl PathAnnouncer {
@@ -80,6 +84,7 @@ impl PathAnnouncer {
             retry_due: Notify::new(),
             oversized: Mutex::default(),
             last_announced_at: Mutex::default(),
+            contact: Mutex::default(),
         }
     }
 

@@ -20,6 +20,7 @@ pub(crate) async fn find_missing(
 ) -> Result<Vec<StorePathHash>, Failure> {
     // NARs that were just served may not be in the store yet, and would be uploaded needlessly.
     push.services.store_downloads_of(hashes.clone()).await;
+    push.prepare_renewal(hashes.len()).await;
     blocking(move || compare_with_cache(&push, hashes)).await
 }
 

@@ -46,6 +46,9 @@ pub(crate) async fn plan_push(
     {
         reach_signer(&cluster.context, id).await;
     }
+    if !plan.dry_run {
+        push.prepare_renewal(plan.paths.len()).await;
+    }
     // A recheck hashes the stored NARs to find corrupt ones, so it shares the limit of commits, which do the same.
     let _permit = if plan.recheck {
         Some(acquire(commits).await)

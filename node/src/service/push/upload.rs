@@ -5,13 +5,12 @@ use std::sync::Arc;
 
 use attic_store::narinfo::Compression;
 use attic_store::record::UploadName;
-use attic_store::{FileHash, ImportError, NarHash, NarInfo, Sha256, StorePathHash};
+use attic_store::{FileHash, ImportError, NarHash, NarInfo, Sha256};
 use tokio::sync::SemaphorePermit;
 
 use crate::api::ErrorKind;
 use crate::api::failure::Failure;
 use crate::caches::blob::{BlobKey, BlobKind};
-use crate::caches::contents::closure;
 use crate::caches::nar_file::{NarFileName, NarSuffix};
 use crate::caches::publish::PathArrival;
 use crate::caches::publish_error::PublishError;
@@ -90,8 +89,9 @@ pub(crate) async fn publish_narinfo(
     for result in push.finish(publication, permit).await {
         result?;
     }
-    let references: Vec<_> = info.references.iter().map(|path| *path.hash()).collect();
-    blocking(move || reannounce_references(&push, hash, references)).await
+    let mut references: Vec<_> = info.references.iter().map(|path| *path.hash()).collect();
+    references.retain(|reference| *reference != hash);
+    push.renew_closure(references).await
 }
 
 /// `fetched` is the NAR that this node has fetched in place of an upload.
@@ -106,38 +106,6 @@ async fn check_and_publish(
         Ok(push.publish(vec![narinfo.info], PathArrival::Put))
     })
     .await
-}
-
-/// Tells the cluster again of the closure of a newly uploaded path. Nix does not push paths that it finds here, and a
-/// peer unaware of the new path may have removed its references. Paths in `recently_announced` are skipped.
-fn reannounce_references(
-    push: &Push,
-    path: StorePathHash,
-    references: Vec<StorePathHash>,
-) -> Result<(), Failure> {
-    let Push {
-        services, cache, ..
-    } = push;
-    if cache.settings.shared_as.is_none() {
-        return Ok(());
-    }
-    let recent = &services.recently_announced;
-    let mut due = Vec::new();
-    closure(references, |hash| {
-        if *hash == path || recent.contains(&(cache.serial, *hash)) {
-            return Ok(None);
-        }
-        let row = services.local.store.path(&cache.name, hash)?;
-        due.extend(row.as_ref().map(|_| *hash));
-        Ok::<_, Failure>(row.map(|row| row.info))
-    })?;
-    if !due.is_empty() {
-        push.reannounce(&due, due.iter().copied().collect())?;
-    }
-    for hash in due.into_iter().chain([path]) {
-        recent.insert((cache.serial, hash));
-    }
-    Ok(())
 }
 
 /// Stores a build log, realisation or debug link, and wakes the job that finds the store path to which it belongs.
