@@ -104,12 +104,6 @@ impl LocalNixStore {
         }
     }
 
-    /// Runs `lookups` with one connection to Nix's database, since opening it costs more than a query.
-    pub(crate) fn with_open_database<T>(&self, lookups: impl FnOnce() -> T) -> T {
-        let _guard = self.catalog.keep_open();
-        lookups()
-    }
-
     /// The narinfo of a path, if it is offered to the readers of `cache`.
     pub(crate) fn offered(
         &self,
@@ -131,7 +125,6 @@ impl LocalNixStore {
         }
         let rules = self.rules(caches);
         let privacy = self.privacy.now();
-        let _guard = self.catalog.keep_open();
         let valid = self.catalog.find_all(hashes).unwrap_or_default();
         let offered = |details| self.offered_info(&rules, &privacy, cache, details);
         valid.iter().filter_map(offered).collect()
@@ -204,7 +197,6 @@ impl LocalNixStore {
         output: &StorePath,
         route: DeliveryRoute,
     ) -> Option<PushAction> {
-        let _guard = self.catalog.keep_open();
         let mut info = PathInfo::new(output.clone(), NarHash::of(b""), 0);
         info.deriver = Some(self.catalog.derivation_of(output)?);
         let registration = PathRegistration {
@@ -224,7 +216,6 @@ impl LocalNixStore {
         cache: &Cache,
         hash: &StorePathHash,
     ) -> PathOfferStatus {
-        let _guard = self.catalog.keep_open();
         let Ok(Some(details)) = self.catalog.find(hash) else {
             return PathOfferStatus::Absent;
         };
@@ -504,7 +495,6 @@ fn list_offered_paths(
     if rules.local_builds.is_none() {
         return Ok(paths);
     }
-    let _guard = catalog.keep_open();
     let is_listed = |other: &FullCatalogEntry| {
         parse_store_path(&other.entry.path).is_some_and(|path| paths.contains(&path))
     };

@@ -31,7 +31,6 @@ impl LocalNixStore {
                 let evaluated = std::mem::take(&mut count.is_offered);
                 count.pending.extend(evaluated.into_keys());
             }
-            let _guard = self.catalog.keep_open();
             let started = Instant::now();
             while started.elapsed() < STEP_MAX
                 && let Some(build) = count.pending.pop_first()

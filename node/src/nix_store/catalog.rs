@@ -21,33 +21,13 @@ use attic_store::nix_store_reader::{NixStoreReader, ValidPath};
 
 pub(super) struct ValidPathCatalog {
     root: PathBuf,
-    database: Mutex<DatabaseSlot>,
+    /// The connection, and the version when it was opened. If there was no write-ahead log, SQLite treats the file as
+    /// immutable, so the connection is replaced when the version changes. There must be no second one: closing any
+    /// descriptor of a file drops all locks that the process has on that file.
+    database: Mutex<Option<(Connection, CatalogVersion)>>,
     session: Mutex<DaemonSession>,
     /// Caches the entries from the daemon that were marked [`EntryCacheability::Final`], which saves a request each.
     final_entries: Mutex<HashMap<String, CatalogEntry>>,
-}
-
-/// The one connection to the database. There must be no second one: closing any descriptor of a file drops all locks
-/// that the process has on that file.
-#[derive(Default)]
-struct DatabaseSlot {
-    /// The connection, and the version when it was opened. If there was no write-ahead log, SQLite treats the file as
-    /// immutable, so it is replaced when the version changes. It stays open only while a [`KeepOpenGuard`] lives.
-    connection: Option<(Connection, CatalogVersion)>,
-    guard_count: usize,
-}
-
-/// Keeps the database open between queries, since each opening may read a write-ahead log of 160 MB.
-pub(super) struct KeepOpenGuard<'a>(&'a Mutex<DatabaseSlot>);
-
-impl Drop for KeepOpenGuard<'_> {
-    fn drop(&mut self) {
-        let mut database = self.0.lock();
-        database.guard_count -= 1;
-        if database.guard_count == 0 {
-            database.connection = None;
-        }
-    }
 }
 
 /// A value that changes when paths are added or deleted, and when they are signed if
@@ -90,7 +70,6 @@ impl NixStoreReader for ValidPathCatalog {
     }
 
     fn referrers(&self, paths: &BTreeSet<StorePath>) -> io::Result<BTreeSet<StorePath>> {
-        let _guard = self.keep_open();
         let mut referrers = BTreeSet::new();
         for path in paths {
             let path = path.full(&StoreDir::default());
@@ -103,7 +82,6 @@ impl NixStoreReader for ValidPathCatalog {
     }
 
     fn closure(&self, paths: &BTreeSet<StorePath>) -> io::Result<Vec<ValidPath>> {
-        let _guard = self.keep_open();
         closure(paths, |hashes| self.find_all(hashes))
     }
 }
@@ -133,9 +111,17 @@ impl ValidPathCatalog {
         self.root.join(DATABASE).exists()
     }
 
-    pub(super) fn keep_open(&self) -> KeepOpenGuard<'_> {
-        self.database.lock().guard_count += 1;
-        KeepOpenGuard(&self.database)
+    /// Whether the database is open or in use. This never blocks.
+    pub(super) fn is_database_open(&self) -> bool {
+        self.database
+            .try_lock()
+            .is_none_or(|database| database.is_some())
+    }
+
+    /// The database stays open until this is called, since opening it costs more than a query, and may read a
+    /// write-ahead log of 160 MB.
+    pub(super) fn close_database(&self) {
+        *self.database.lock() = None;
     }
 
     pub(super) fn find(&self, hash: &StorePathHash) -> io::Result<Option<FullCatalogEntry>> {
@@ -147,7 +133,7 @@ impl ValidPathCatalog {
         self.find(hash).ok()??.parse()
     }
 
-    /// The given paths that are valid. Prefer this to `find`: opening the database costs more than a query.
+    /// The given paths that are valid.
     pub(super) fn find_all(&self, hashes: &[StorePathHash]) -> io::Result<Vec<FullCatalogEntry>> {
         let from_daemon = |daemon: &mut NixDaemon| {
             let found = hashes.iter().map(|hash| daemon.find(hash));
@@ -172,7 +158,6 @@ impl ValidPathCatalog {
         &self,
         visit: &mut dyn FnMut(&CatalogEntry) -> EntryCacheability,
     ) -> io::Result<()> {
-        let _guard = self.keep_open();
         let mut after = 0;
         loop {
             match self.read(|database| database::read_page(database, after)) {
@@ -226,16 +211,14 @@ impl ValidPathCatalog {
         let file = self.root.join(DATABASE);
         let mut database = self.database.lock();
         let version = self.version();
-        let kept = database.connection.take();
+        let kept = database.take();
         let opened = match kept.filter(|(_, opened_at)| *opened_at == version) {
             Some((connection, _)) => Ok(connection),
             None => sqlite::open(&file).map_err(|error| chain(&error)),
         };
         let read = opened.and_then(|connection| {
             let rows = query(&connection).map_err(|error| chain(&error))?;
-            if database.guard_count > 0 {
-                database.connection = Some((connection, version));
-            }
+            *database = Some((connection, version));
             Ok(rows)
         });
         // A fair unlock lets a waiting lookup run before a scan takes the lock again for its next page.
@@ -257,7 +240,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_search_keeps_its_connection_until_the_database_changes() {
+    fn a_connection_is_kept_until_it_is_closed_or_the_database_changes() {
         let root = tempfile::tempdir().unwrap();
         let file = root.path().join(DATABASE);
         fs::create_dir_all(file.parent().unwrap()).unwrap();
@@ -266,12 +249,13 @@ mod tests {
         let catalog = ValidPathCatalog::new(root.path());
         let run = |sql| catalog.read(|database| database.execute_batch(sql)).is_ok();
 
-        let keep_open = catalog.keep_open();
         assert!(run("ATTACH ':memory:' AS mark"));
         assert!(run("DETACH mark"));
         write("CREATE TABLE second (id)");
         assert!(run("SELECT * FROM second; ATTACH ':memory:' AS mark"));
-        drop(keep_open);
+        assert!(catalog.is_database_open());
+        catalog.close_database();
+        assert!(!catalog.is_database_open());
         assert!(!run("DETACH mark"));
     }
 }

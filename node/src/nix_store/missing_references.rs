@@ -27,7 +27,6 @@ impl LocalNixStore {
         if !self.is_shared() || rules.local_builds.is_none() {
             return Ok(Vec::new());
         }
-        let _guard = self.catalog.keep_open();
         let privacy = self.privacy.now();
         // The database lists paths from old to new, so the last ones are kept. `Revisit` means that none is cached.
         let mut newest = VecDeque::new();

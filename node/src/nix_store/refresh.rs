@@ -15,8 +15,13 @@ impl LocalNixStore {
         self.is_shared() || self.config.pause_when.is_some()
     }
 
-    /// Rebuilds the inventory if necessary, and closes an unneeded connection to the Nix daemon. It costs only a few
-    /// system calls while nothing has changed.
+    /// Whether a lookup has left Nix's database open, which the next `refresh` closes. This never blocks.
+    pub(crate) fn is_database_open(&self) -> bool {
+        self.catalog.is_database_open()
+    }
+
+    /// Rebuilds the inventory if necessary, and closes the database and an unneeded connection to the Nix daemon. It
+    /// costs only a few system calls while nothing has changed.
     pub(crate) fn refresh(&self, caches: &CacheRegistry) {
         let mut scan = self.scan.lock();
         // A path that was found damaged gets another chance once it has changed on disk.
@@ -26,16 +31,17 @@ impl LocalNixStore {
             scan.probed_at = Some(Instant::now());
             self.run_periodic_checks();
         }
-        if !self.is_shared() {
+        if self.is_shared() {
+            // `is_paused` means the break after each scan, which limits the processor's load, not a pause of sharing.
+            if !scan.is_paused() {
+                self.rebuild_inventory(&mut scan, caches);
+            }
+            self.count_offered_builds(&mut scan.build_count, caches);
+            self.catalog.session().close_if_idle();
+        } else {
             self.catalog.session().release();
-            return;
         }
-        // `is_paused` means the break after each scan, which limits the processor's load, not a pause of the sharing.
-        if !scan.is_paused() {
-            self.rebuild_inventory(&mut scan, caches);
-        }
-        self.count_offered_builds(&mut scan.build_count, caches);
-        self.catalog.session().close_if_idle();
+        self.catalog.close_database();
     }
 
     /// Runs the pause command, and records for the status whether the Nix daemon refuses this user.

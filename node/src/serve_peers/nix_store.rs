@@ -62,7 +62,7 @@ impl Worker for NixStoreWatcher {
         let local = Arc::clone(&self.local);
         let is_idle = !self.local.nix_store.needs_refresh();
         let is_due = |at: Instant| at.elapsed() >= REPEAT_AFTER;
-        if !is_idle || self.idle_since.is_none_or(is_due) {
+        if !is_idle || local.nix_store.is_database_open() || self.idle_since.is_none_or(is_due) {
             blocking(move || local.nix_store.refresh(&local.caches)).await;
             self.idle_since = is_idle.then(Instant::now);
         }

@@ -72,11 +72,8 @@ impl NarinfoResponder {
 
     /// Reads and encodes the requested narinfos, and some of their references. This blocks the thread.
     fn read(&self, request: &NarinfosRequest) -> NixStoreReply {
-        let paths = self.context.local.nix_store.with_open_database(|| {
-            let mut paths = self.find_all_allowed(request.member, request.cache, &request.hashes);
-            self.add_references(request, &mut paths);
-            paths
-        });
+        let mut paths = self.find_all_allowed(request.member, request.cache, &request.hashes);
+        self.add_references(request, &mut paths);
         for info in &paths {
             let key = (request.member, request.cache, *info.path.hash());
             self.sent.insert(key);
