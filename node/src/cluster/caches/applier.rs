@@ -94,8 +94,10 @@ impl DirectoryApplier {
         for cache in self.context.local.caches.shared() {
             let period =
                 retention_period(&self.context.local, &cache).map(|period| period.as_secs());
-            let logged = self.context.view.cache(cache.id);
-            if logged.is_some_and(|config| config.retention != period)
+            let directory = self.context.view.directory();
+            let logged = directory.cache(cache.id).map(|config| config.retention);
+            drop(directory);
+            if logged.is_some_and(|logged| logged != period)
                 && cache.settings.left.is_none()
                 && cache.settings.retention_period.is_none()
                 && self.context.log.may_write(cache.id)

@@ -44,7 +44,10 @@ fn free_names(services: &Services, cluster: &Cluster) -> Result<CacheNameChanges
     let caches = &services.local.caches;
     let applier = &cluster.member.applier;
     let mut changes = CacheNameChanges::default();
-    for (id, name, config) in applier.readable_caches() {
+    for (id, name) in applier.readable_caches() {
+        let Some(config) = cluster.context.view.cache(id) else {
+            continue;
+        };
         let same_name = caches.find(name.as_str());
         let is_taken_by_shared = same_name
             .as_ref()

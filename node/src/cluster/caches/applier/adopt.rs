@@ -37,7 +37,7 @@ impl DirectoryApplier {
         }
         let shared = self.context.local.caches.shared();
         let adopted: BTreeSet<CacheId> = shared.iter().map(|cache| cache.id).collect();
-        for (id, name, _) in self.readable_caches() {
+        for (id, name) in self.readable_caches() {
             // A cache that is not adopted yet may have waited for the name of another. It needs the later steps too.
             if !adopted.contains(&id) {
                 selection.insert(id);
@@ -135,13 +135,20 @@ impl DirectoryApplier {
     }
 
     /// Returns the live caches that this node's scopes allow it to read, with their cluster-wide names.
-    pub(crate) fn readable_caches(&self) -> Vec<(CacheId, CacheName, CacheConfig)> {
+    pub(crate) fn readable_caches(&self) -> Vec<(CacheId, CacheName)> {
         let Some(me) = self.context.members.effective_certificate() else {
             return Vec::new();
         };
-        let mut caches = self.context.view.caches();
-        caches.retain(|(_, _, config)| me.scopes.may_read(&config.genesis.name, config.public));
-        caches
+        let directory = self.context.view.directory();
+        directory
+            .caches()
+            .into_iter()
+            .filter(|cache| {
+                me.scopes
+                    .may_read(&cache.config.genesis.name, cache.config.public)
+            })
+            .map(|cache| (cache.id, cache.name))
+            .collect()
     }
 
     /// Allows local caches to be created. Their names are permanent, so a new member must first resolve name clashes.
