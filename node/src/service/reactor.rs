@@ -154,7 +154,7 @@ pub(crate) fn apply_changes(cluster: &Cluster, changes: Vec<DirectoryChange>) {
             }
             DirectoryChange::Grant(_)
             | DirectoryChange::Holders(_)
-            | DirectoryChange::Pins(_)
+            | DirectoryChange::Pin { .. }
             | DirectoryChange::Everything => {}
         }
     }

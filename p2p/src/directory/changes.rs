@@ -26,7 +26,11 @@ pub enum DirectoryChange {
     Holders(NarTag),
     /// A member withdrew its promise to keep a path of this cache.
     PromiseWithdrawn(CacheId),
-    Pins(CacheId),
+    /// A revision of the pin with this name was set or withdrawn.
+    Pin {
+        cache: CacheId,
+        name: String,
+    },
     /// The named node declared records durable.
     Durable(NodeId),
     /// Too many changes to list. Query everything again.

@@ -21,7 +21,9 @@ use crate::log::{LogError, LogStore};
 use crate::membership::certificate::Certificate;
 use crate::membership::revocation::{Revocation, RevocationSubject};
 use crate::membership::time::UnixTime;
-use crate::record::{KeyGrant, NarTag, PathRecord, RawRecord, Record, RemovalReason, SealedRecord};
+use crate::record::{
+    KeyGrant, NarTag, PathRecord, Pin, RawRecord, Record, RemovalReason, SealedRecord,
+};
 use crate::segment::{ForkProof, Segment};
 use crate::signed::Signed;
 
@@ -360,7 +362,7 @@ impl Directory {
             }
             Record::Pin(pin) => {
                 self.charge_quota(author, seal)?;
-                self.changes.add(DirectoryChange::Pins(pin.cache));
+                self.changes.add(pin_change(&pin));
                 let named = self.pin_names.entry((pin.cache, pin.name.clone()));
                 named.or_default().insert((author, position));
                 self.pins.insert((author, position), pin);
@@ -523,7 +525,7 @@ impl Directory {
             };
             match opened.and_then(|opened| opened.record) {
                 Some(Record::Path(path)) => self.changes.add(path_change(&path)),
-                Some(Record::Pin(pin)) => self.changes.add(DirectoryChange::Pins(pin.cache)),
+                Some(Record::Pin(pin)) => self.changes.add(pin_change(&pin)),
                 Some(_) | None => {}
             }
         }
@@ -684,7 +686,7 @@ impl Directory {
         }
         self.pins.retain(|(by, _), pin| {
             if authors.contains(by) {
-                self.changes.add(DirectoryChange::Pins(pin.cache));
+                self.changes.add(pin_change(pin));
             }
             !authors.contains(by)
         });
@@ -755,6 +757,13 @@ pub(super) struct OpenedRecord {
     pub(super) seal: EncryptedForCacheId,
     /// Whether the key of the seal is missing.
     is_undecrypted: bool,
+}
+
+fn pin_change(pin: &Pin) -> DirectoryChange {
+    DirectoryChange::Pin {
+        cache: pin.cache,
+        name: pin.name.clone(),
+    }
 }
 
 fn path_change(path: &PathRecord) -> DirectoryChange {

@@ -317,10 +317,15 @@ impl Store {
         self.inner.commit(changes)
     }
 
+    /// Replaces all pins of a cache.
     pub fn set_pins(&self, cache: &CacheName, pins: &[Pin]) -> Result<()> {
+        self.replace_pins(&self.pins(cache)?, pins)
+    }
+
+    /// Replaces the stored pins `known` with `pins`, and writes only what differs.
+    pub fn replace_pins(&self, known: &[Pin], pins: &[Pin]) -> Result<()> {
         let _shared = self.inner.publishing.read();
-        let known = self.inner.index()?.pins(cache)?;
-        let known_by_key = by_key(&known);
+        let known_by_key = by_key(known);
         let desired = by_key(pins);
         let new = pins
             .iter()

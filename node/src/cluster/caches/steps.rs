@@ -64,7 +64,7 @@ impl CacheSelection {
                 DirectoryChange::Attachment { .. }
                 | DirectoryChange::Holders(_)
                 | DirectoryChange::PromiseWithdrawn(_)
-                | DirectoryChange::Pins(_)
+                | DirectoryChange::Pin { .. }
                 | DirectoryChange::Durable(_) => {}
             }
         }
@@ -92,7 +92,8 @@ impl CacheSelection {
     }
 }
 
-/// Returns the steps that a change needs. Events about paths, their build logs or their copies change no cache or key.
+/// Returns the steps that a change needs. Events about paths, their build logs or their copies change no cache or key,
+/// and a single pin is copied without a step.
 pub(crate) fn steps_for(change: &DirectoryChange) -> ApplySteps {
     let settings = [
         ApplyStep::SyncLogs,
@@ -108,8 +109,8 @@ pub(crate) fn steps_for(change: &DirectoryChange) -> ApplySteps {
         | DirectoryChange::Attachment { .. }
         | DirectoryChange::Holders(_)
         | DirectoryChange::PromiseWithdrawn(_)
+        | DirectoryChange::Pin { .. }
         | DirectoryChange::Durable(_) => {}
-        DirectoryChange::Pins(cache) => steps.extend([ApplyStep::Pins(*cache)]),
         DirectoryChange::Grant(_) => steps.extend(settings),
         DirectoryChange::Member(_) => {
             steps.extend(settings);
@@ -195,10 +196,11 @@ mod tests {
         let cache = CacheId::from_bytes([1; 16]);
         let hash = StorePathHash::from_bytes([2; 20]);
         let node = NodeId::from_bytes([3; 32]);
+        let name = "release".to_owned();
         let rows: [(DirectoryChange, &[ApplyStep]); 6] = [
             (DirectoryChange::Path { cache, hash }, &[]),
             (DirectoryChange::Durable(node), &[]),
-            (DirectoryChange::Pins(cache), &[Pins(cache)]),
+            (DirectoryChange::Pin { cache, name }, &[]),
             (
                 DirectoryChange::Grant(cache),
                 &[SyncLogs, ReaderKeys, Caches, SigningKeys],

@@ -170,7 +170,7 @@ impl SimulatedWorld {
                 DirectoryChange::Cache(_) | DirectoryChange::Everything => everything = true,
                 DirectoryChange::Attachment { .. }
                 | DirectoryChange::Grant(_)
-                | DirectoryChange::Pins(_)
+                | DirectoryChange::Pin { .. }
                 | DirectoryChange::PromiseWithdrawn(_)
                 | DirectoryChange::Durable(_) => {}
             }

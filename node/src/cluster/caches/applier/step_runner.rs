@@ -1,11 +1,13 @@
 //! Runs the [steps](crate::cluster::caches::steps) that update this node's caches, keys and pins from the directory. A
 //! step that fails or has to wait stays due, and is retried.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use attic_p2p::copies::SweepDepth;
 use attic_p2p::directory::DirectoryChange;
+use attic_p2p::ids::CacheId;
 use thiserror::Error;
 
 use crate::cluster::caches::applier::DirectoryApplier;
@@ -79,6 +81,7 @@ impl DirectoryApplier {
         let steps = changes.iter().flat_map(steps_for).collect();
         let pass = self.run_pass(steps, CacheSelection::affected_by(changes));
         self.mark_due(pass.still_due);
+        self.copy_changed_pins(changes);
         // A full disk leaves parts of the logs in memory. The retrier keeps trying to write them.
         if self.context.view.replica().log().has_unwritten() {
             self.mark_due(ApplySteps::from([ApplyStep::SyncLogs]));
@@ -88,6 +91,21 @@ impl DirectoryApplier {
             self.mark_due(ApplySteps::from([ApplyStep::PrivateHistory]));
         }
         pass.done
+    }
+
+    /// Copies the changed pins to the store. After a failure, a step copies all pins of that cache.
+    fn copy_changed_pins(&self, changes: &[DirectoryChange]) {
+        let mut changed: BTreeMap<CacheId, BTreeSet<&str>> = BTreeMap::new();
+        for change in changes {
+            if let DirectoryChange::Pin { cache, name } = change {
+                changed.entry(*cache).or_default().insert(name);
+            }
+        }
+        for (cache, names) in changed {
+            if self.retention.copy_named_pins(cache, names).is_err() {
+                self.mark_due(ApplySteps::from([ApplyStep::Pins(cache)]));
+            }
+        }
     }
 
     /// Retries the due steps. Returns the time until the next attempt.

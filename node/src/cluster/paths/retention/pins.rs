@@ -48,10 +48,11 @@ impl PathRetention {
             .partition(|(_, old)| old.path == pin.path || Some(&old.path) == dropped);
         let surplus = others.into_iter().skip(pin.keep.max(1) as usize - 1);
         let gone: Vec<RecordId> = surplus.chain(same).map(|(dot, _)| *dot).collect();
+        let name = pin.name.clone();
         let record = Record::Pin(pin);
         self.context.log.append_for(cache, vec![record]).wait()?;
         self.withdraw(&gone).wait()?;
-        Ok(self.copy_pins_to_store(cache.id)?)
+        Ok(self.copy_named_pins(cache.id, [name.as_str()])?)
     }
 
     /// Withdraws all generations of a pin cluster-wide, even if the store then fails, and returns their number.
@@ -62,7 +63,7 @@ impl PathRetention {
         pins.sort_by_key(|(_, pin)| pin.created_at);
         let dots: Vec<RecordId> = pins.iter().map(|(dot, _)| *dot).collect();
         self.withdraw(&dots).wait()?;
-        self.copy_pins_to_store(id)?;
+        self.copy_named_pins(id, [name])?;
         Ok(dots.len())
     }
 
@@ -85,6 +86,35 @@ impl PathRetention {
             self.context.local.store.set_pins(&local.name, &pins)?;
             self.invalidate_path_sets();
         }
+        lagging.remove(&id);
+        Ok(())
+    }
+
+    /// Like `copy_pins_to_store`, but reads only the pins with these names, unless an earlier copy has failed.
+    pub(crate) fn copy_named_pins<'a>(
+        &self,
+        id: CacheId,
+        names: impl IntoIterator<Item = &'a str>,
+    ) -> Result<(), StoreError> {
+        let Some(local) = self.context.local.caches.find_shared(&id) else {
+            return Ok(());
+        };
+        let mut lagging = self.lagging_pins.lock();
+        if !lagging.insert(id) {
+            drop(lagging);
+            return self.copy_pins_to_store(id);
+        }
+        let store = &self.context.local.store;
+        let mut stored = Vec::new();
+        let mut logged = Vec::new();
+        for name in names {
+            if let Some(pins) = self.logged_pins(&local, Some(name)) {
+                logged.extend(pins);
+                stored.extend(store.pins_named(&local.name, name)?);
+            }
+        }
+        store.replace_pins(&stored, &logged)?;
+        self.invalidate_path_sets();
         lagging.remove(&id);
         Ok(())
     }
