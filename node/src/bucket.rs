@@ -30,6 +30,7 @@ use crate::bucket::client::ClusterBucketClient;
 use crate::bucket::damage::PackDamage;
 use crate::bucket::losses::LossTracker;
 use crate::bucket::outage::OutageLog;
+use crate::bucket::runs::PackExcerpt;
 use crate::sys::expiring_map::{ExpiringMap, ExpiringSet, expiring_map};
 use crate::sys::log::chain;
 use crate::sys::task::{blocking, joined, spawn};
@@ -306,16 +307,33 @@ impl SharedBucket {
         self: &Arc<Self>,
         id: ManifestId,
     ) -> Result<Option<Bytes>, ReadError> {
+        let read = self.read_manifest_after(id, 0).await?;
+        Ok(read.map(|(manifest, _)| manifest))
+    }
+
+    /// Like `read_manifest`, and also returns up to `lead_len` bytes that precede the manifest in its pack.
+    pub(crate) async fn read_manifest_after(
+        self: &Arc<Self>,
+        id: ManifestId,
+        lead_len: u64,
+    ) -> Result<Option<(Bytes, PackExcerpt)>, ReadError> {
         let found = self.blocking(move |shared| shared.find(id.as_bytes()));
         let Some(location) = found.await? else {
             return Ok(None);
         };
-        let bytes = self.read(&location.pack, location.frame_range()).await?;
-        let bytes = bytes.filter(|bytes| is_manifest(id.as_bytes(), bytes));
-        if bytes.is_none() {
-            self.avoid_copy(id.as_bytes(), &location);
+        let pack = location.pack;
+        let range = location.frame_range();
+        let start = range.start.saturating_sub(lead_len);
+        if let Some(bytes) = self.read(&pack, start..range.end).await? {
+            let excerpt = PackExcerpt { pack, start, bytes };
+            if let Some(manifest) = excerpt.slice(&pack, range)
+                && is_manifest(id.as_bytes(), &manifest)
+            {
+                return Ok(Some((manifest, excerpt)));
+            }
         }
-        Ok(bytes)
+        self.avoid_copy(id.as_bytes(), &location);
+        Ok(None)
     }
 
     /// Reads a range of a pack. `None` if the pack is too short, in cold storage, or gone (it then leaves the index).

@@ -21,7 +21,7 @@ use parking_lot::Mutex;
 use tokio::sync::{OnceCell, Semaphore, mpsc};
 use tokio::task::JoinSet;
 
-use crate::bucket::runs::{ReadRun, group_into_runs};
+use crate::bucket::runs::{PackExcerpt, ReadRun, group_into_runs};
 use crate::bucket::{ReadError, SharedBucket};
 use crate::cluster::exchange::link::{
     DataRequest, MEMORY_UNIT, PendingCall, ReceivedFrame, ReplyData, ReplyRecipient, ReplySender,
@@ -43,8 +43,13 @@ pub(crate) struct BucketChunkSource {
     lookups: Mutex<ExpiringMap<ChunkedNarId, Arc<NarLookup>>>,
 }
 
-/// The result of [`BucketChunkSource::locate`]. It is empty while the lookup runs, and after a failure.
-type NarLookup = OnceCell<Option<Arc<LocatedNar>>>;
+/// A lookup by [`BucketChunkSource::locate`].
+struct NarLookup {
+    /// How many of the bytes before the manifest to read with it.
+    lead_len: u64,
+    /// This is empty while the lookup runs, and after a failure.
+    located: OnceCell<Option<Arc<LocatedNar>>>,
+}
 
 /// A NAR with the locations of its chunks.
 struct LocatedNar {
@@ -55,6 +60,8 @@ struct LocatedNar {
     have: HeldSections,
     /// Where each chunk of the manifest is in the bucket; `None` for a missing one.
     locations: Vec<Option<ChunkLocation>>,
+    /// The bytes that came with the manifest, until the first read of chunks takes them.
+    excerpt: Mutex<Option<PackExcerpt>>,
     at: Instant,
 }
 
@@ -77,6 +84,14 @@ impl BucketChunkSource {
 
     pub(crate) fn link(&self) -> Option<&PeerLink> {
         self.shared.link()
+    }
+
+    /// Announces requests for a NAR of `file_size` compressed bytes. The chunks of a small one usually lie just before
+    /// its manifest, so one read then gets both.
+    pub(crate) fn expect_requests(&self, object: ChunkedNarId, file_size: u64) {
+        if file_size <= SMALL_FILE_MAX {
+            self.shared_lookup(object, file_size + HEADERS_LEN);
+        }
     }
 
     /// Starts a request, whose responses go to `listener`. If the bucket fails, the response is to try again later.
@@ -209,7 +224,11 @@ impl BucketChunkSource {
         let Ok(mut memory) = Arc::clone(&self.memory).acquire_many_owned(units).await else {
             return Ok(());
         };
-        let bytes = self.shared.read(&run.pack, run.range.clone()).await?;
+        let excerpt = located.excerpt.lock().take();
+        let bytes = match excerpt.and_then(|excerpt| excerpt.slice(&run.pack, run.range.clone())) {
+            Some(bytes) => Some(bytes),
+            None => self.shared.read(&run.pack, run.range.clone()).await?,
+        };
         let mut missing = Vec::new();
         for &(chunk, location) in &run.items {
             let entry = &located.manifest.chunks()[chunk as usize];
@@ -242,29 +261,38 @@ impl BucketChunkSource {
     /// A download sends `Have` and `Manifest` together, so concurrent calls share one read. If the call that reads
     /// fails or is dropped, the next one takes over.
     async fn locate(&self, object: ChunkedNarId) -> Result<Option<Arc<LocatedNar>>, ReadError> {
-        let lookup = self.shared_lookup(object);
-        let located = lookup.get_or_try_init(|| self.look_up(object)).await?;
-        Ok(located.clone())
+        let lookup = self.shared_lookup(object, 0);
+        let look_up = || self.look_up(object, lookup.lead_len);
+        Ok(lookup.located.get_or_try_init(look_up).await?.clone())
     }
 
     /// Returns the lookup that is running or still current, or else a new one.
-    fn shared_lookup(&self, object: ChunkedNarId) -> Arc<NarLookup> {
+    fn shared_lookup(&self, object: ChunkedNarId, lead_len: u64) -> Arc<NarLookup> {
         let now = Instant::now();
         let mut lookups = self.lookups.lock();
         if let Some(lookup) = lookups.find(&object, now)
             && lookup
+                .located
                 .get()
                 .is_none_or(|located| located.as_deref().is_some_and(LocatedNar::is_current))
         {
             return Arc::clone(lookup);
         }
-        let lookup = Arc::new(NarLookup::new());
+        let lookup = Arc::new(NarLookup {
+            lead_len,
+            located: OnceCell::new(),
+        });
         lookups.insert(object, Arc::clone(&lookup), 1, now);
         lookup
     }
 
-    async fn look_up(&self, object: ChunkedNarId) -> Result<Option<Arc<LocatedNar>>, ReadError> {
-        let Some(encoded) = self.shared.read_manifest(object.manifest).await? else {
+    async fn look_up(
+        &self,
+        object: ChunkedNarId,
+        lead_len: u64,
+    ) -> Result<Option<Arc<LocatedNar>>, ReadError> {
+        let read = self.shared.read_manifest_after(object.manifest, lead_len);
+        let Some((encoded, excerpt)) = read.await? else {
             return Ok(None);
         };
         let Ok(manifest) = Manifest::decode(&encoded) else {
@@ -289,6 +317,7 @@ impl BucketChunkSource {
             manifest,
             have,
             locations,
+            excerpt: Mutex::new(Some(excerpt)),
             at: Instant::now(),
         })))
     }
@@ -321,5 +350,9 @@ fn available_sections(
 const READS_MAX: usize = 48;
 /// Maximum NARs with cached chunk locations.
 const LOOKUPS_MAX: usize = 64;
+/// If a NAR's chunks are elsewhere after all, about this many bytes at most are read in vain.
+const SMALL_FILE_MAX: u64 = 32 << 10;
+/// Allows for the headers of a small NAR's records, and for its file listing.
+const HEADERS_LEN: u64 = 1 << 10;
 const INCOMPLETE_TTL: Duration = Duration::from_secs(5);
 const RETRY_AFTER: Duration = Duration::from_secs(1);

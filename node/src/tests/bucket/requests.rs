@@ -13,7 +13,17 @@ use crate::tests::bucket::TestKeeper;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_requests_for_a_nar_read_its_manifest_once() {
-    let (keeper, _, announced) = TestKeeper::with_path(1000).await;
+    assert_eq!(count_reads(100_000).await, 2);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_small_nar_is_read_with_its_manifest() {
+    assert_eq!(count_reads(1000).await, 1);
+}
+
+/// Counts the requests that it takes to describe a NAR twice at once, and to read its first chunk.
+async fn count_reads(len: usize) -> u64 {
+    let (keeper, _, announced) = TestKeeper::with_path(len).await;
     let cluster = keeper.member.cluster();
     // No background job uses this client, so its counters are exact.
     let remote = Arc::new(keeper.bucket.new_shared_client());
@@ -29,10 +39,11 @@ async fn concurrent_requests_for_a_nar_read_its_manifest_once() {
 
     let before = remote.counters().get.requests;
     let object = announced.object();
+    source.expect_requests(object, announced.file.1);
     let (one, two) = tokio::join!(source.describe_copy(object), source.describe_copy(object));
     assert!(one.is_some() && two.is_some());
     assert_eq!(source.frames(object, 0..1).await.len(), 1);
-    assert_eq!(remote.counters().get.requests - before, 2);
+    remote.counters().get.requests - before
 }
 
 #[tokio::test(flavor = "multi_thread")]

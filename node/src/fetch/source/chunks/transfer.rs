@@ -156,6 +156,10 @@ impl RunningChunkTransfer {
         &mut self,
     ) -> Result<(ChunkMap, Option<(NodeId, PendingCall)>), DownloadError> {
         let mut requests = ManifestRequests::new(self.context.exchange.links().clone());
+        if let Some(bucket) = &self.context.bucket {
+            let (_, file_size) = self.nar.file;
+            bucket.expect_requests(self.nar.object(), file_size);
+        }
         let small_nar_call = self.request_small_nar(&mut requests);
         loop {
             if requests.needs_another() {
