@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use attic_node_core::api::PLAN_PATHS_MAX;
 use attic_node_core::api::own_builds::{OnlyHereReason, ReplicationQuery, UnreplicatedBuilds};
-use attic_store::{CacheName, StorePathHash};
+use attic_store::{Backoff, CacheName, StorePathHash};
 use tokio::time::sleep;
 
 use crate::client::{Client, RetryPolicy};
@@ -33,6 +33,7 @@ pub(crate) async fn wait(
     let bar = ui.wait("Waiting for a copy");
     let mut total = 0;
     let mut printed = None;
+    let mut polls = 0;
     loop {
         let queried_at = Instant::now();
         let left = query_copies(&client, cache, paths).await?;
@@ -65,7 +66,8 @@ pub(crate) async fn wait(
             printed = reasons;
         }
         // Slow queries are spaced out, so that they take at most a fifth of the node's time.
-        sleep(POLL_INTERVAL.max(4 * queried_at.elapsed())).await;
+        sleep(POLL_PAUSES.pause(polls).max(4 * queried_at.elapsed())).await;
+        polls += 1;
     }
 }
 
@@ -89,4 +91,7 @@ async fn query_copies(
     Ok(left)
 }
 
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const POLL_PAUSES: Backoff = Backoff {
+    first: Duration::from_millis(10),
+    max: Duration::from_millis(100),
+};
