@@ -20,6 +20,7 @@ mod collection;
 mod cpu;
 mod dead;
 mod disturbances;
+mod everyday;
 mod hooks;
 mod huge;
 pub mod locators;
@@ -72,6 +73,9 @@ pub enum Benchmark {
     /// 150 tiny builds (`ATTIC_NODE_BENCH_PATHS`) on a laptop with the README's recipe, against a machine
     /// without a node
     Hooks,
+    /// Misses, a small build, a second copy, `doctor` and `gc` in a cluster, with 1,000 tiny paths
+    /// (`ATTIC_NODE_BENCH_PATHS`); needs Garage (`testnet/scripts/garage.sh`); not among `all`
+    Everyday,
     /// Three laptops with the README's recipe need one build at once, against three machines without a
     /// node: a minute a round; not among `all`
     Team,
@@ -104,8 +108,8 @@ pub enum Benchmark {
     /// Serving and pushing against the program `ATTIC_NODE_BENCH_AGAINST`, by the mean of many turns;
     /// not among `all`
     Versions,
-    /// Pushing and serving S and L1 (`ATTIC_NODE_BENCH_CORPUS`) beside the programs whose absolute paths
-    /// are in `ATTIC_NODE_BENCH_ATTICD`, `ATTIC_NODE_BENCH_ATTIC` and `ATTIC_NODE_BENCH_HARMONIA`; not
+    /// Pushing and serving S, L1 and `files`, a path of 50,000 files (`ATTIC_NODE_BENCH_CORPUS`), beside the
+    /// programs whose absolute paths are in `ATTIC_NODE_BENCH_ATTICD`, `ATTIC_NODE_BENCH_ATTIC` and `ATTIC_NODE_BENCH_HARMONIA`; not
     /// among `all`
     Rivals,
 }
@@ -183,7 +187,7 @@ impl ResultRow {
 pub fn run(subjects: &[Benchmark], repeat: u32) -> Vec<ResultRow> {
     build_release();
     // In run order, each with whether `all` includes it.
-    let benchmarks: [(Benchmark, bool, BenchmarkFn); 25] = [
+    let benchmarks: [(Benchmark, bool, BenchmarkFn); 26] = [
         (Benchmark::Nar, true, serve::warm_nar),
         (Benchmark::Narinfo, true, serve::narinfo_hits),
         (Benchmark::Push, true, push::push),
@@ -192,6 +196,7 @@ pub fn run(subjects: &[Benchmark], repeat: u32) -> Vec<ResultRow> {
         (Benchmark::Memory, true, |_| memory::memory()),
         (Benchmark::Locators, true, |_| locators::locators()),
         (Benchmark::Mesh, true, cluster::cluster),
+        (Benchmark::Everyday, false, everyday::everyday),
         (Benchmark::Crowd, false, closure::crowd::crowd),
         (Benchmark::Home, false, closure::home::home),
         (Benchmark::Update, false, closure::update::update),

@@ -6,7 +6,7 @@ use tempfile::TempDir;
 
 use crate::bench::progress;
 use crate::corpus::CorpusClosure;
-use crate::nix::{NixClient, NixKeyPair};
+use crate::nix::{NixClient, NixKeyPair, built_path};
 use crate::sys::temp_dir;
 
 /// Copies of a corpus, deleted when dropped.
@@ -27,7 +27,17 @@ impl SignedCorpus {
 
     pub(super) fn signed_by(corpus: &str, key_name: &str) -> SignedCorpus {
         progress(&format!("copy and sign {corpus}"));
-        let root = CorpusClosure::load(corpus).root;
+        SignedCorpus::from_host(CorpusClosure::load(corpus).root, key_name)
+    }
+
+    /// One path of 50,000 tiny files, like a `node_modules`.
+    pub(super) fn of_many_files() -> SignedCorpus {
+        let script = "mkdir $out; cd $out; for module in $(seq 2000); do mkdir $module; \
+                      head -c 1875 /dev/urandom | base64 -w 100 | split -l 1 - $module/; done";
+        SignedCorpus::from_host(built_path("many-files", script), "public-1")
+    }
+
+    fn from_host(root: String, key_name: &str) -> SignedCorpus {
         let key = NixKeyPair::generate(key_name);
         let store = NixClient::empty();
         install_signed(&store, &root, &key);

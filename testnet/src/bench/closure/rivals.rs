@@ -23,10 +23,13 @@ pub(in crate::bench) fn rivals(repeat: u32) -> Vec<ResultRow> {
     // attic may take minutes for the large closure.
     use_long_timeout();
     let mut sides = ComparedServer::available();
-    let corpora = env::var("ATTIC_NODE_BENCH_CORPUS").unwrap_or_else(|_| "S,L1".to_owned());
+    let corpora = env::var("ATTIC_NODE_BENCH_CORPUS").unwrap_or_else(|_| "S,L1,files".to_owned());
     let mut rows = Vec::new();
     for corpus in corpora.split(',') {
-        let origin = SignedCorpus::from_corpus(corpus);
+        let origin = match corpus {
+            "files" => SignedCorpus::of_many_files(),
+            corpus => SignedCorpus::from_corpus(corpus),
+        };
         let mut samples: BTreeMap<_, BTreeMap<ComparedServer, Vec<f64>>> = BTreeMap::new();
         for round in 1..=repeat {
             for &side in &sides {
