@@ -38,10 +38,15 @@ impl ClusterContext {
         if !self.is_silent(node) {
             return false;
         }
-        let limit = LAST_CHANCE + self.round_trip(&node);
+        let limit = self.prompt_reply_limit(node);
         // Only the link's record matters. The box keeps this rare request out of the size of every call's future.
         let _ = timeout(limit, Box::pin(self.call_prompt(node, ReadClock, None))).await;
         self.is_silent(node)
+    }
+
+    /// How long a command waits for a member that replies at once if it is there.
+    pub(crate) fn prompt_reply_limit(&self, node: NodeId) -> Duration {
+        REPLY_MARGIN + self.round_trip(&node).min(ROUND_TRIP_MAX)
     }
 
     /// A member that has only just returned counts too, so that the requests that its outage has broken are repeated.
@@ -96,7 +101,9 @@ impl ClusterContext {
     }
 }
 
-/// How long a silent member has to reply, beyond its round trip.
-const LAST_CHANCE: Duration = Duration::from_millis(50);
+/// How long a member has to reply, beyond its round trip.
+const REPLY_MARGIN: Duration = Duration::from_millis(50);
+/// A ping that has waited out an earlier silence of the member reports seconds.
+const ROUND_TRIP_MAX: Duration = Duration::from_millis(300);
 /// A source is probed once it has sent nothing for this long while it is needed.
 pub(crate) const PROBE_AFTER: Duration = Duration::from_millis(500);

@@ -111,7 +111,7 @@ pub(crate) async fn has_whole_log_of(context: &ClusterContext, peer: NodeId) -> 
         }
         true
     };
-    let limit = CHECK_TIMEOUT + context.round_trip(&peer);
+    let limit = context.prompt_reply_limit(peer);
     timeout(limit, check).await.unwrap_or(false)
 }
 
@@ -213,8 +213,6 @@ const POLL_PAUSES: Backoff = Backoff {
     first: Duration::from_millis(4),
     max: Duration::from_millis(50),
 };
-/// How long [`has_whole_log_of`] waits, beyond the round trip.
-const CHECK_TIMEOUT: Duration = Duration::from_millis(50);
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// On a slow link, polls queue behind the log segments. Counting polls thus adapts the timeout to the link's speed.
 const POLLS_MIN: u32 = 20;

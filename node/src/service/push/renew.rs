@@ -2,24 +2,26 @@
 //! saves them from a concurrent removal, since that cancels only the records that its author has seen.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use attic_store::{StoreError, StorePathHash};
 
 use crate::api::failure::Failure;
-use crate::caches::announce::ANNOUNCE_BATCH_LEN;
+use crate::caches::announce::{ANNOUNCE_BATCH_LEN, AnnounceCause};
 use crate::caches::contents::closure;
 use crate::caches::publish::PublishResult;
 use crate::caches::push::PushAttribution;
 use crate::service::push::Push;
+use crate::service::push::own_builds::find_unreplicated;
 use crate::sys::clock::unix_now;
 use crate::sys::task::blocking;
 
 impl Push {
     /// Call this before [`renew`](Self::renew), with the number of paths that the client has listed.
     pub(super) async fn prepare_renewal(&self, path_count: usize) {
-        if path_count > SMALL_CLOSURE_MAX {
-            self.check_contact(Duration::ZERO).await;
+        if path_count > SMALL_CLOSURE_MAX
+            && let Some((_, cluster)) = self.services.as_shared(&self.cache)
+        {
+            cluster.member.announcer.check_contact().await;
         }
     }
 
@@ -39,17 +41,22 @@ impl Push {
         if present.len() > SMALL_CLOSURE_MAX {
             let mut references = self.references_of(present)?;
             references.extend(&fetched);
-            due.retain(|hash| !references.contains(hash) || !self.has_fresh_record(hash));
+            let is_spared =
+                |hash: &mut StorePathHash| references.contains(hash) && self.has_fresh_record(hash);
+            self.request_copies(due.extract_if(.., is_spared).collect());
         }
         Ok(self.reannounce(&due, fetched)?)
     }
 
     /// Announces the closure of `references` again, for a client that does not list the paths that it finds here.
     pub(super) async fn renew_closure(self, references: Vec<StorePathHash>) -> Result<(), Failure> {
-        if references.is_empty() || self.cache.settings.shared_as.is_none() {
+        if references.is_empty() {
             return Ok(());
         }
-        self.check_contact(UPLOAD_CHECK_INTERVAL).await;
+        let Some((_, cluster)) = self.services.as_shared(&self.cache) else {
+            return Ok(());
+        };
+        cluster.member.announcer.check_contact_for_upload().await;
         blocking(move || {
             let mut due = Vec::new();
             // The search ends at a fresh record, whose own push has covered the paths below it.
@@ -86,6 +93,18 @@ impl Push {
         publisher.reannounce(&self.cache, present, &attribution)
     }
 
+    /// Requests the copies that these paths lack, as their new records would have. A sweep would take seconds longer.
+    fn request_copies(&self, paths: Vec<StorePathHash>) {
+        let Some((shared, cluster)) = self.services.as_shared(&self.cache) else {
+            return;
+        };
+        let found = find_unreplicated(&self.services, &self.cache, paths);
+        for hash in found.only_here.into_iter().chain(found.not_on_server) {
+            let queue = &cluster.context.queue;
+            queue.add_for_copies((shared.id, hash), AnnounceCause::Pushed);
+        }
+    }
+
     /// Returns the paths to which the stored `paths` refer, not counting a path's reference to itself.
     fn references_of(
         &self,
@@ -101,12 +120,6 @@ impl Push {
         Ok(references)
     }
 
-    async fn check_contact(&self, interval: Duration) {
-        if let Some((_, cluster)) = self.services.as_shared(&self.cache) {
-            cluster.member.announcer.check_contact(interval).await;
-        }
-    }
-
     fn has_fresh_record(&self, hash: &StorePathHash) -> bool {
         let Some(cluster) = self.services.cluster.get() else {
             return false;
@@ -117,5 +130,3 @@ impl Push {
 
 /// So few records cost less than the round trip that shows whether they are needed.
 const SMALL_CLOSURE_MAX: usize = ANNOUNCE_BATCH_LEN;
-/// No request marks the start of a `nix copy`, and a check for each narinfo could announce its closure each time.
-const UPLOAD_CHECK_INTERVAL: Duration = Duration::from_secs(10 * 60);

@@ -198,15 +198,28 @@ fn a_removed_path_can_be_pushed_again() {
     assert_all_keep_returning(&cluster, &ALL, &path, 200);
 }
 
-/// The pusher has not noticed the partition yet, and its earlier records of the closure are only seconds old.
 #[test]
 fn the_cached_closure_of_a_push_survives_a_removal_that_crosses_it() {
+    check_closure_survives("push", |node, path| _ = node.push(&[path]).succeeds());
+}
+
+#[test]
+fn the_cached_closure_of_a_nix_copy_survives_a_removal_that_crosses_it() {
+    check_closure_survives("copy", |node, path| {
+        let nix = NixClient::host().on_host_of(node).authorised(node);
+        nix.copy_to(&node.url("main"), &[path]).succeeds();
+    });
+}
+
+/// The pusher has not noticed the partition yet, and its earlier records of the closure are only seconds old.
+fn check_closure_survives(name: &str, push: impl Fn(&TestNode, &str)) {
     let built = "let libraries = builtins.genList (n: run \"crossed-${toString n}\" ''head -c 99 /dev/urandom > $out'') 20;
         program = name: run name ''echo ${toString libraries} > $out'';
         in [ (builtins.head libraries) (program \"crossed-old\") (program \"crossed-new\") ]";
-    let [library, old, new]: [String; 3] = { NixClient::host().build(built) }
-        .try_into()
-        .expect("three paths");
+    let [library, old, new]: [String; 3] =
+        { NixClient::host().build(&built.replace("crossed", name)) }
+            .try_into()
+            .expect("three paths");
     let mut cluster = ProcessCluster::joined(2);
     cluster[0].push(&[&old]).succeeds();
     cluster.wait_listed(21);
@@ -214,7 +227,7 @@ fn the_cached_closure_of_a_push_survives_a_removal_that_crosses_it() {
     cluster.network().partition(&[&[1]]);
     let removed = cluster[1].run(&["rm", "main", "--closure", &old]);
     removed.succeeds().prints("21 paths removed");
-    cluster[0].push(&[&new]).succeeds();
+    push(&cluster[0], &new);
     cluster.network().heal_all();
     cluster.wait_connected(&[0, 1]);
     wait_all_return(&cluster, &[0, 1], &old, 404);
