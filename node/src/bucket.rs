@@ -28,9 +28,9 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::bucket::client::ClusterBucketClient;
 use crate::bucket::damage::PackDamage;
+use crate::bucket::excerpt::PackExcerpt;
 use crate::bucket::losses::LossTracker;
 use crate::bucket::outage::OutageLog;
-use crate::bucket::runs::PackExcerpt;
 use crate::sys::expiring_map::{ExpiringMap, ExpiringSet, expiring_map};
 use crate::sys::log::chain;
 use crate::sys::task::{blocking, joined, spawn};
@@ -39,6 +39,7 @@ pub(crate) mod client;
 pub(crate) mod clock;
 pub(crate) mod confirm;
 pub(crate) mod damage;
+pub(crate) mod excerpt;
 pub(crate) mod journals;
 pub(crate) mod listing_order;
 pub(crate) mod losses;

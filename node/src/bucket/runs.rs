@@ -43,25 +43,6 @@ impl<T> ReadRun<T> {
     }
 }
 
-/// Bytes of a pack that have been read, from the offset `start` on.
-pub(crate) struct PackExcerpt {
-    pub(crate) pack: PackId,
-    pub(crate) start: u64,
-    pub(crate) bytes: Bytes,
-}
-
-impl PackExcerpt {
-    /// Returns `None` unless the excerpt has all of this range of `pack`.
-    pub(crate) fn slice(&self, pack: &PackId, range: Range<u64>) -> Option<Bytes> {
-        let end = self.start + self.bytes.len() as u64;
-        if *pack != self.pack || range.start < self.start || range.end > end {
-            return None;
-        }
-        let offset = |at: u64| (at - self.start) as usize;
-        Some(self.bytes.slice(offset(range.start)..offset(range.end)))
-    }
-}
-
 /// Groups neighbouring items into runs, which are ordered by their first item.
 pub(crate) fn group_into_runs<T>(items: Vec<(T, ChunkLocation)>) -> Vec<ReadRun<T>> {
     let mut runs: Vec<ReadRun<T>> = Vec::new();

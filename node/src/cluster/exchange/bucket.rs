@@ -21,7 +21,8 @@ use parking_lot::Mutex;
 use tokio::sync::{OnceCell, Semaphore, mpsc};
 use tokio::task::JoinSet;
 
-use crate::bucket::runs::{PackExcerpt, ReadRun, group_into_runs};
+use crate::bucket::excerpt::PackExcerpt;
+use crate::bucket::runs::{ReadRun, group_into_runs};
 use crate::bucket::{ReadError, SharedBucket};
 use crate::cluster::exchange::link::{
     DataRequest, MEMORY_UNIT, PendingCall, ReceivedFrame, ReplyData, ReplyRecipient, ReplySender,

@@ -33,7 +33,7 @@ use crate::caches::SharedCache;
 use crate::caches::announce::{ANNOUNCE_BATCH_LEN, AnnounceCause};
 use crate::cluster::context::ClusterContext;
 use crate::cluster::membership::members::now;
-use crate::cluster::paths::announce::references::WriterContact;
+use crate::cluster::paths::announce::contact::WriterContact;
 use crate::cluster::paths::outbox::{Outbox, OutboxEntries};
 use crate::cluster::paths::promises::PromiseLedger;
 use crate::cluster::provenance::is_upstream;
@@ -41,6 +41,7 @@ use crate::cluster::replica::change_error::LogChangeError;
 use crate::directory::view::PathKey;
 use crate::sys::log::chain;
 
+mod contact;
 pub(crate) mod paged;
 mod publishing;
 mod references;

@@ -16,21 +16,8 @@ use futures::future::join_all;
 use crate::caches::Cache;
 use crate::caches::announce::AnnounceCause;
 use crate::cluster::paths::announce::PathAnnouncer;
+use crate::cluster::paths::announce::contact::WriterContact;
 use crate::cluster::paths::flush::has_whole_log_of;
-
-/// What this node knows of its contact with the members that may remove paths.
-#[derive(Default)]
-pub(super) struct WriterContact {
-    /// The end of this node's log when it last lost contact with a member. It is `None` until the log is writable.
-    lost_at: Option<u64>,
-    /// Whether all writers have replied to the last check, and none has disconnected since.
-    is_complete: bool,
-    /// The connected writers that have failed a check, with the time of that.
-    silent_since: BTreeMap<NodeId, Instant>,
-    /// When an upload last checked the connected writers, and when it last checked all.
-    upload_checked_at: Option<Instant>,
-    upload_checked_all_at: Option<Instant>,
-}
 
 impl PathAnnouncer {
     /// Returns whether this node has a fresh record of the path, or is about to write one.
