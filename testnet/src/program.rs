@@ -3,6 +3,7 @@
 use std::fmt::{Display, Formatter, Result as FmtResult};
 use std::fs::{self, File};
 use std::io::Read;
+use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStderr, Command, ExitStatus, Output, Stdio};
 use std::str::FromStr;
@@ -61,8 +62,17 @@ impl ProgramOutcome {
     /// Panics with the output unless the program exited with a nonzero code.
     #[track_caller]
     pub fn fails(self) -> ProgramOutcome {
-        assert!(matches!(self.status.code(), Some(1..)), "{self}");
+        let has_failed = matches!(self.status.code(), Some(1..));
+        assert!(has_failed || self.is_nix_crash_after_error(), "{self}");
         self
+    }
+
+    /// On a busy machine, Nix 2.34 sometimes crashes while it exits, after it has reported a failed download.
+    fn is_nix_crash_after_error(&self) -> bool {
+        let last_line = self.stderr.lines().last();
+        self.command.starts_with("nix")
+            && self.status.signal() == Some(Signal::SEGV.as_raw())
+            && last_line.is_some_and(|line| line.starts_with("error: "))
     }
 
     /// Panics with the output unless stdout or stderr contains `text`.
