@@ -32,14 +32,17 @@ fn complete_paths_are_committed_references_first_when_the_disk_fills_up() {
         store.add(&references, seed.bytes(300_000));
     }
     store.register();
-    for jobs in ["1", "5"] {
+    for jobs in [1, 5] {
         let disk = MountedFileSystem::tmpfs(32 << 20);
         let config = "[store]\npack-size = \"4 MiB\"\n";
         let node = TestNode::at(&disk.path().join("data"), config);
-        let failed = store.push(node.cli(), &["--jobs", jobs]).exits_with(1);
+        let push = store.push(node.cli(), &["--jobs", &jobs.to_string()]);
+        let failed = push.exits_with(1);
         let failures = store.failures(&node, &failed);
-        // Some 90 paths fit, but a refused body is only partly stored.
-        assert!(failures.len() <= 60, "{jobs} jobs: {failed}");
+        // Some 85 paths fit. Each job has two bodies in flight, which leave parts of paths when they are refused, and
+        // the paths that refer to those fail too.
+        let failures_max = 40 + 8 * jobs;
+        assert!(failures.len() <= failures_max, "{jobs} jobs: {failed}");
         for reason in failures.values() {
             let is_full = reason.contains("the node has no space left");
             assert!(is_full || reason.starts_with("it refers to "), "{reason}");
