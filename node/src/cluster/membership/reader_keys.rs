@@ -134,11 +134,14 @@ impl PrivateCacheKeys {
 
     /// Returns the grants to the recipient `to` whose epoch is newer than this node's key.
     fn newer_grants(&self, to: NodeId, right: CacheRight) -> Vec<Signed<KeyGrant>> {
+        let keyring = Arc::clone(&self.keyring.read());
+        let is_newer = |grant: &&Signed<KeyGrant>| {
+            let KeyGrant { cache, epoch, .. } = grant.value();
+            keyring.newest(*cache).map_or(0, EpochKey::epoch) < *epoch
+        };
         let directory = self.view.directory();
-        let mut grants: Vec<_> = directory.grants_to(to, right).cloned().collect();
-        drop(directory);
-        grants.retain(|grant| self.epoch(grant.value().cache) < grant.value().epoch);
-        grants
+        let grants = directory.grants_to(to, right);
+        grants.filter(is_newer).cloned().collect()
     }
 
     /// Creates the missing read grants of an owned cache. It rotates the key first if a recipient of the newest key has
