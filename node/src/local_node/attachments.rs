@@ -13,6 +13,8 @@ use parking_lot::Mutex;
 use serde_json::Value;
 use tokio::sync::Notify;
 
+use crate::sys::clock::is_within;
+
 /// Signals the background search that some uploads may not be attached to their paths yet.
 pub(crate) struct UnattachedUploadTracker {
     is_due: AtomicBool,
@@ -49,7 +51,7 @@ impl UnattachedUploadTracker {
     /// Requests a search after a path was published, if a recent debug link may be waiting for it.
     pub(crate) fn on_path_added(&self) {
         let last_link_at = *self.last_link_at.lock();
-        if last_link_at.is_some_and(|at| at.elapsed() < LINK_WAIT_MAX) {
+        if is_within(last_link_at, LINK_WAIT_MAX) {
             self.request_search();
         }
     }

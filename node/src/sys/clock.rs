@@ -1,4 +1,4 @@
-//! Reads the wall clock, and aligns the timers of polling tasks so that they wake together.
+//! Reads the clocks, and aligns the timers of polling tasks so that they wake together.
 
 use std::sync::LazyLock;
 use std::time::{Duration, Instant, UNIX_EPOCH};
@@ -12,6 +12,11 @@ pub fn unix_now() -> u64 {
 pub(crate) fn unix_now_millis() -> u64 {
     let since = UNIX_EPOCH.elapsed().unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// Whether something has happened, and less than `time` ago.
+pub(crate) fn is_within(at: Option<Instant>, time: Duration) -> bool {
+    at.is_some_and(|at| at.elapsed() < time)
 }
 
 /// The pause for a task that polls every second. All such tasks then wake the processor only once.

@@ -19,6 +19,7 @@ use tokio::time::timeout;
 
 use crate::cluster::context::ClusterContext;
 use crate::cluster::network::request::{NotifyPushing, WatchPushes};
+use crate::sys::clock::is_within;
 use crate::sys::task::spawn;
 
 /// Tracks both the peers that this node watches, for `PathFinder`, and the peers that watch it, for pushes.
@@ -202,10 +203,6 @@ impl OwnPushes {
         self.watchers
             .retain(|_, watcher| watcher.since.elapsed() < WATCH_TTL);
     }
-}
-
-fn is_within(at: Option<Instant>, time: Duration) -> bool {
-    at.is_some_and(|at| at.elapsed() < time)
 }
 
 const WATCH_TTL: Duration = Duration::from_secs(600);

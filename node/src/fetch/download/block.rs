@@ -18,6 +18,7 @@ use crate::fetch::download::error::DownloadError;
 use crate::fetch::download::spec::{DownloadSpec, NarEncoding};
 use crate::fetch::download::spool::{Spool, SpoolExtent};
 use crate::metrics::Origin;
+use crate::sys::clock::is_within;
 
 /// A part of a NAR that is no longer than a chunk, either uncompressed (plain) or as a frame. It is cheap to clone.
 #[derive(Clone)]
@@ -104,7 +105,7 @@ impl SharedBlockStorage {
 
     pub(super) fn has_client_within(&self, time: Duration) -> bool {
         let active_at = *self.client_active_at.lock();
-        active_at.is_some_and(|at| at.elapsed() < time)
+        is_within(active_at, time)
     }
 
     /// Returns whether the cache is so full that its rest should be left to blocks that still have to be verified.

@@ -49,7 +49,7 @@ use crate::fetch::source::nix_stores::transfer::PieceTransfer;
 use crate::fetch::source::{LookupFuture, NarQuery, PathSource, RemotePath};
 use crate::metrics::Origin;
 use crate::nix_store::checks::CheckLevel;
-use crate::sys::clock::until_next_second;
+use crate::sys::clock::{is_within, until_next_second};
 use crate::sys::expiring_map::{ExpiringMap, expiring_map};
 use crate::sys::task::blocking;
 use crate::sys::worker::Worker;
@@ -321,7 +321,7 @@ impl NixStoreSource {
     fn unconfirmed_miss(&self, (cache, hash): PathKey) -> Miss {
         let status = self.context.network.status();
         let returned_at = status.network_returned_at;
-        let is_reconnecting = returned_at.is_some_and(|at| at.elapsed() < RECONNECT_MAX);
+        let is_reconnecting = is_within(returned_at, RECONNECT_MAX);
         if !status.has_lost_network && !is_reconnecting {
             return Miss::UNKNOWN;
         }

@@ -13,6 +13,7 @@ use crate::api::ErrorKind;
 use crate::api::bucket::{BucketCheckReport, BucketCheckStep};
 use crate::api::failure::Failure;
 use crate::local_node::LocalNode;
+use crate::sys::clock::is_within;
 use crate::sys::log::chain;
 
 /// Runs the check for the `s3 check` command and before a collection deletes packs, and remembers the last pass.
@@ -30,7 +31,7 @@ impl BucketChecker {
     /// Fails unless the server passes the check, or recently has. Without its guarantees, collection could lose data.
     pub(super) async fn require_passed_check(&self) -> Result<(), Failure> {
         let passed_at = *self.passed_at.lock();
-        if passed_at.is_some_and(|at| at.elapsed() < CHECK_VALID_FOR) {
+        if is_within(passed_at, CHECK_VALID_FOR) {
             return Ok(());
         }
         let (report, name) = self.run_check().await?;
