@@ -65,7 +65,7 @@ async fn handle_queue(
             }
             ReactorEvent::LogWritable => {
                 // Any member may have seen the records from before this start.
-                member.announcer.note_lost_contact();
+                member.announcer.contact.record_loss();
                 let services = Arc::clone(&services);
                 let written = member.blocking(move |member| write_due_records(&services, member));
                 written.await;
@@ -85,7 +85,7 @@ fn on_peer_down(member: &Member, node: NodeId) {
     }
     // A CI job does not come back, and passes no records on.
     if !context.view.is_temporary(node) {
-        member.announcer.note_lost_contact();
+        member.announcer.contact.record_loss();
     }
 }
 

@@ -2,6 +2,7 @@
 
 use attic_p2p::ids::{CacheId, RecordId};
 use attic_store::{PathInfo, StorePath, StorePathHash};
+use hyper::Method;
 use serde_json::{Value, json};
 
 use crate::auth::Caller;
@@ -50,15 +51,34 @@ impl PushedChain {
 
     /// Pushes the chain again, and returns the paths that get a new record.
     async fn push_again(&self) -> Vec<StorePathHash> {
-        let before: Vec<_> = self.hashes.iter().map(|hash| self.dots(hash)).collect();
+        self.logged_by(self.push(&self.hashes)).await
+    }
+
+    async fn push(&self, hashes: &[StorePathHash]) {
         let plan_path = |hash: &StorePathHash| {
             let row = self.pusher.row("main", hash).unwrap();
             json!({ "hash": hash, "nar_hash": row.info.nar_hash })
         };
-        let paths: Vec<Value> = self.hashes.iter().map(plan_path).collect();
+        let paths: Vec<Value> = hashes.iter().map(plan_path).collect();
         let plan = json!({ "cache": "main", "paths": paths });
         let reply = self.pusher.post("/push", plan).await;
         assert_eq!(reply["missing"], json!([]));
+    }
+
+    /// Uploads the root's narinfo, as `nix copy` does, which says nothing of the references that it finds in the cache.
+    async fn upload_root(&self) {
+        let node = &self.pusher.node;
+        let target = format!("/main/{}.narinfo", self.root());
+        let narinfo = node.request(Method::GET, &target).admin().send().await;
+        let narinfo = narinfo.expect(200).text();
+        let upload = node.request(Method::PUT, &target).admin().body(narinfo);
+        upload.send().await.expect(201);
+    }
+
+    /// Returns the paths that get a new record through `action`.
+    async fn logged_by(&self, action: impl Future<Output = ()>) -> Vec<StorePathHash> {
+        let before: Vec<_> = self.hashes.iter().map(|hash| self.dots(hash)).collect();
+        action.await;
         self.until_logged().await;
         self.hashes
             .iter()
@@ -66,6 +86,19 @@ impl PushedChain {
             .filter(|(hash, dots)| self.dots(hash) != *dots)
             .map(|(hash, _)| *hash)
             .collect()
+    }
+
+    async fn lose(&self, colleague: TestMember) {
+        let colleague_id = colleague.id();
+        colleague.stop().await;
+        let cluster = self.pusher.cluster();
+        let cache = self.pusher.cache("main");
+        until("the loss is noticed", || {
+            let announcer = &cluster.member.announcer;
+            !cluster.context.is_connected(&colleague_id)
+                && !announcer.has_fresh_record(&cache, &self.root())
+        })
+        .await;
     }
 
     fn root(&self) -> StorePathHash {
@@ -85,17 +118,21 @@ impl PushedChain {
 #[tokio::test(flavor = "multi_thread")]
 async fn references_get_one_new_record_after_a_writer_is_lost_and_then_no_more() {
     let (chain, colleague) = PushedChain::start().await;
-    let colleague_id = colleague.id();
-    let _stopped = colleague.stop().await;
-    let announcer = chain.pusher.cluster().member.announcer.clone();
-    let cache = chain.pusher.cache("main");
-    until("the loss is noticed", || {
-        !chain.pusher.cluster().context.is_connected(&colleague_id)
-            && !announcer.has_fresh_record(&cache, &chain.root())
-    })
-    .await;
+    chain.lose(colleague).await;
     assert_eq!(chain.push_again().await, chain.hashes);
     assert_eq!(chain.push_again().await, [chain.root()]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_upload_renews_the_references_of_a_path_that_was_pushed_without_them() {
+    let (chain, colleague) = PushedChain::start().await;
+    chain.lose(colleague).await;
+    let mut others = chain.hashes.clone();
+    let pushed_alone = others.remove(others.len() - 2);
+    let logged = chain.logged_by(chain.push(&[pushed_alone])).await;
+    assert_eq!(logged, [pushed_alone]);
+    assert_eq!(chain.logged_by(chain.upload_root()).await, others);
+    assert_eq!(chain.logged_by(chain.upload_root()).await, [chain.root()]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -123,7 +160,7 @@ async fn references_get_no_new_record_while_no_writer_is_out_of_reach() {
     chain.pusher = chain.pusher.restart().await;
     let announcer = chain.pusher.cluster().member.announcer.clone();
     let cache = chain.pusher.cache("main");
-    announcer.note_lost_contact();
+    announcer.contact.record_loss();
     assert!(!announcer.has_fresh_record(&cache, &chain.root()));
     assert_eq!(chain.push_again().await, [chain.root()]);
 }

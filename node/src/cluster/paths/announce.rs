@@ -33,12 +33,14 @@ use crate::caches::SharedCache;
 use crate::caches::announce::{ANNOUNCE_BATCH_LEN, AnnounceCause};
 use crate::cluster::context::ClusterContext;
 use crate::cluster::membership::members::now;
-use crate::cluster::paths::announce::contact::WriterContact;
+use crate::cluster::paths::announce::contact::{ContactLoss, WriterContact};
 use crate::cluster::paths::outbox::{Outbox, OutboxEntries};
 use crate::cluster::paths::promises::PromiseLedger;
 use crate::cluster::provenance::is_upstream;
 use crate::cluster::replica::change_error::LogChangeError;
 use crate::directory::view::PathKey;
+use crate::sys::clock::is_within;
+use crate::sys::expiring_map::ExpiringSet;
 use crate::sys::log::chain;
 
 mod contact;
@@ -66,7 +68,10 @@ pub(crate) struct PathAnnouncer {
     /// outbox so that they are not treated as removed.
     oversized: Mutex<BTreeSet<PathKey>>,
     last_announced_at: Mutex<Option<Instant>>,
-    contact: Mutex<WriterContact>,
+    pub(crate) contact: WriterContact,
+    /// The paths whose whole closure has had fresh records since a loss of contact. A fresh record alone does not show
+    /// that, because a client may push a path without its references.
+    pub(crate) renewed_closures: ExpiringSet<(Option<ContactLoss>, PathKey)>,
 }
 
 impl PathAnnouncer {
@@ -76,6 +81,7 @@ impl PathAnnouncer {
         promises: Arc<PromiseLedger>,
     ) -> Self {
         Self {
+            contact: WriterContact::new(context.clone()),
             context,
             promises,
             pending: Arc::clone(&outbox.entries),
@@ -85,7 +91,7 @@ impl PathAnnouncer {
             retry_due: Notify::new(),
             oversized: Mutex::default(),
             last_announced_at: Mutex::default(),
-            contact: Mutex::default(),
+            renewed_closures: ExpiringSet::new(RENEWED_CLOSURE_TTL, RENEWED_CLOSURES_MAX),
         }
     }
 
@@ -342,8 +348,7 @@ impl PathAnnouncer {
         if self.count_pending() > 0 {
             return true;
         }
-        let announced_at = *self.last_announced_at.lock();
-        announced_at.is_some_and(|at| at.elapsed() < SPREAD_TIME_MAX)
+        is_within(*self.last_announced_at.lock(), SPREAD_TIME_MAX)
     }
 
     pub(crate) fn pending_paths(&self) -> Vec<PathKey> {
@@ -454,3 +459,5 @@ impl PathAnnouncer {
 
 /// A peer requests the records that gossip has lost within this time.
 const SPREAD_TIME_MAX: Duration = Duration::from_secs(30);
+const RENEWED_CLOSURE_TTL: Duration = Duration::from_secs(10 * 60);
+const RENEWED_CLOSURES_MAX: usize = 64 << 10;

@@ -2,6 +2,7 @@
 //! saves them from a concurrent removal, since that cancels only the records that its author has seen.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use attic_store::{StoreError, StorePathHash};
 
@@ -21,7 +22,7 @@ impl Push {
         if path_count > SMALL_CLOSURE_MAX
             && let Some((_, cluster)) = self.services.as_shared(&self.cache)
         {
-            cluster.member.announcer.check_contact().await;
+            cluster.member.announcer.contact.check().await;
         }
     }
 
@@ -53,22 +54,30 @@ impl Push {
         if references.is_empty() {
             return Ok(());
         }
-        let Some((_, cluster)) = self.services.as_shared(&self.cache) else {
+        let Some((shared, cluster)) = self.services.as_shared(&self.cache) else {
             return Ok(());
         };
-        cluster.member.announcer.check_contact_for_upload().await;
+        let announcer = Arc::clone(&cluster.member.announcer);
+        announcer.contact.check_for_upload().await;
+        let last_loss = announcer.contact.last_loss();
+        let key = move |hash: StorePathHash| (last_loss, (shared.id, hash));
         blocking(move || {
-            let mut due = Vec::new();
-            // The search ends at a fresh record, whose own push has covered the paths below it.
+            let mut present = Vec::new();
             closure(references, |hash| {
-                if self.has_fresh_record(hash) {
+                if announcer.renewed_closures.contains(&key(*hash)) {
                     return Ok(None);
                 }
                 let row = self.services.local.store.path(&self.cache.name, hash)?;
-                due.extend(row.as_ref().map(|_| *hash));
+                present.extend(row.as_ref().map(|_| *hash));
                 Ok::<_, Failure>(row.map(|row| row.info))
             })?;
-            Ok(self.reannounce(&due, due.iter().copied().collect())?)
+            let mut due = present.clone();
+            due.retain(|hash| !self.has_fresh_record(hash));
+            self.reannounce(&due, due.iter().copied().collect())?;
+            for hash in present {
+                announcer.renewed_closures.insert(key(hash));
+            }
+            Ok(())
         })
         .await
     }
