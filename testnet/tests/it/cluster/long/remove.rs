@@ -211,15 +211,41 @@ fn the_cached_closure_of_a_nix_copy_survives_a_removal_that_crosses_it() {
     });
 }
 
+#[test]
+fn only_the_first_push_logs_the_cached_closure_while_a_member_is_frozen() {
+    let [_, old, first, second] = programs_on_libraries("frozen");
+    let cluster = ProcessCluster::joined(2);
+    let pusher = &cluster[0];
+    let logged_by_push = |path: &str| {
+        let before = pusher.view().log.bytes;
+        pusher.push(&[path]).succeeds();
+        until("the paths to be logged", || {
+            pusher.cluster_metric("gossip_queue_paths") == 0.0
+        });
+        pusher.view().log.bytes - before
+    };
+    logged_by_push(&old);
+    cluster.wait_listed(21);
+    both_know_the_same(&cluster);
+    cluster[1].freeze();
+    let with_closure = logged_by_push(&first);
+    let alone = logged_by_push(&second);
+    cluster[1].thaw();
+    assert!(alone < with_closure / 2, "{alone} of {with_closure} bytes");
+}
+
+/// Builds 20 libraries, and three programs that refer to all of them. Returns one library, and then the programs.
+fn programs_on_libraries(name: &str) -> [String; 4] {
+    let expression = "let libraries = builtins.genList (n: run \"NAME-${toString n}\" ''head -c 99 /dev/urandom > $out'') 20;
+        program = n: run \"NAME-program-${toString n}\" ''echo ${toString libraries} > $out'';
+        in [ (builtins.head libraries) ] ++ builtins.genList program 3";
+    let paths = NixClient::host().build(&expression.replace("NAME", name));
+    paths.try_into().expect("four paths")
+}
+
 /// The pusher has not noticed the partition yet, and its earlier records of the closure are only seconds old.
 fn check_closure_survives(name: &str, push: impl Fn(&TestNode, &str)) {
-    let built = "let libraries = builtins.genList (n: run \"crossed-${toString n}\" ''head -c 99 /dev/urandom > $out'') 20;
-        program = name: run name ''echo ${toString libraries} > $out'';
-        in [ (builtins.head libraries) (program \"crossed-old\") (program \"crossed-new\") ]";
-    let [library, old, new]: [String; 3] =
-        { NixClient::host().build(&built.replace("crossed", name)) }
-            .try_into()
-            .expect("three paths");
+    let [library, old, new, _] = programs_on_libraries(name);
     let mut cluster = ProcessCluster::joined(2);
     cluster[0].push(&[&old]).succeeds();
     cluster.wait_listed(21);
