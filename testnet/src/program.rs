@@ -180,7 +180,12 @@ impl RunningProgram {
             Err(RecvTimeoutError::Disconnected) => panic!("lost `{}`", self.command),
             Err(RecvTimeoutError::Timeout) => {
                 let _ = kill_process(self.pid, Signal::KILL);
-                panic!("`{}` ran for more than {time_max:?}", self.command);
+                let stderr = self.stderr.lock().expect("no panic under this lock");
+                let stderr = String::from_utf8_lossy(&stderr);
+                panic!(
+                    "`{}` ran for more than {time_max:?}\n{stderr}",
+                    self.command
+                );
             }
         };
         ProgramOutcome {
