@@ -225,7 +225,7 @@ fn only_the_first_push_logs_the_cached_closure_while_a_member_is_frozen() {
         pusher.view().log.bytes - before
     };
     logged_by_push(&old);
-    cluster.wait_listed(21);
+    cluster.wait_listed(22);
     both_know_the_same(&cluster);
     cluster[1].freeze();
     let with_closure = logged_by_push(&first);
@@ -234,10 +234,11 @@ fn only_the_first_push_logs_the_cached_closure_while_a_member_is_frozen() {
     assert!(alone < with_closure / 2, "{alone} of {with_closure} bytes");
 }
 
-/// Builds 20 libraries, and three programs that refer to all of them. Returns one library, and then the programs.
+/// Builds 20 libraries, a bundle of them, and three programs that refer to it. Returns a library and the programs.
 fn programs_on_libraries(name: &str) -> [String; 4] {
     let expression = "let libraries = builtins.genList (n: run \"NAME-${toString n}\" ''head -c 99 /dev/urandom > $out'') 20;
-        program = n: run \"NAME-program-${toString n}\" ''echo ${toString libraries} > $out'';
+        bundle = run \"NAME-bundle\" ''echo ${toString libraries} > $out'';
+        program = n: run \"NAME-program-${toString n}\" ''echo ${bundle} > $out'';
         in [ (builtins.head libraries) ] ++ builtins.genList program 3";
     let paths = NixClient::host().build(&expression.replace("NAME", name));
     paths.try_into().expect("four paths")
@@ -248,11 +249,11 @@ fn check_closure_survives(name: &str, push: impl Fn(&TestNode, &str)) {
     let [library, old, new, _] = programs_on_libraries(name);
     let mut cluster = ProcessCluster::joined(2);
     cluster[0].push(&[&old]).succeeds();
-    cluster.wait_listed(21);
+    cluster.wait_listed(22);
     both_know_the_same(&cluster);
     cluster.network().partition(&[&[1]]);
     let removed = cluster[1].run(&["rm", "main", "--closure", &old]);
-    removed.succeeds().prints("21 paths removed");
+    removed.succeeds().prints("22 paths removed");
     push(&cluster[0], &new);
     cluster.network().heal_all();
     cluster.wait_connected(&[0, 1]);
