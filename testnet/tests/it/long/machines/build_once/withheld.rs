@@ -43,6 +43,8 @@ fn private_builds_and_a_shell_with_a_tree_are_built_by_each() {
     anna.root_ok("touch /etc/hold");
     let building = start(&anna, &app);
     building.wait_for_stderr("begun");
+    // Ben builds the library too. Once he has published it, a late check rightly finds Anna's build public.
+    until("the claim to end", || status(&anna).under_way.is_empty());
     assert_eq!(printed(start(&ben, &app).wait()), "ben");
     let entering = program::start(&mut anna.command("alice", &enter));
     entering.wait_for_stderr("begun");
