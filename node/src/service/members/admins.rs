@@ -74,9 +74,7 @@ pub(crate) async fn set_rights(
     let terms = (role, scopes.clone());
     announce(cluster, member.node, terms.clone(), |rights| rights).await?;
     let has_arrived = || async { !cluster.context.view.has_pending_rights(member.node) };
-    cluster.context.network.reach(&[member.node]).await;
-    // `reach` has dialed the member. Waiting is useless if no connection is open.
-    let pending = if cluster.context.is_connected(&member.node) {
+    let pending = if try_reach(&cluster.context, member.node).await {
         !wait_until(&cluster.context, has_arrived).await
     } else {
         !has_arrived().await
@@ -102,9 +100,8 @@ pub(crate) async fn add_admin(
     }
     let has_key =
         || async { is_admin(context, node).await && !context.view.has_pending_rights(node) };
-    context.network.reach(&[node]).await;
-    let is_done =
-        node == context.me || (context.is_connected(&node) && wait_until(context, has_key).await);
+    let is_done = node == context.me
+        || (try_reach(context, node).await && wait_until(context, has_key).await);
     Ok(rights_reply(cluster, &all_rights(), !is_done).await)
 }
 
@@ -122,8 +119,7 @@ pub(crate) async fn remove(
     }
     require_other_admin(&cluster.context, node)?;
     announce(cluster, node, all_rights(), |rights| rights).await?;
-    cluster.context.network.reach(&[node]).await;
-    let pending = node != cluster.context.me && !cluster.context.is_connected(&node);
+    let pending = node != cluster.context.me && !try_reach(&cluster.context, node).await;
     Ok(rights_reply(cluster, &all_rights(), pending).await)
 }
 
@@ -170,6 +166,12 @@ pub(crate) async fn announce(
     let log = &cluster.context.log;
     let commit = log.blocking(|log| log.append(vec![Record::Rights(rights)]));
     Ok(commit.await.wait_async().await?)
+}
+
+/// Dials a member if necessary. Returns whether it is connected, and not known to be silent.
+async fn try_reach(context: &ClusterContext, node: NodeId) -> bool {
+    context.network.reach(&[node]).await;
+    context.is_connected(&node) && !context.stays_silent(node).await
 }
 
 /// Waits a few seconds for `condition`, and longer while other members' logs are arriving. Returns whether it is met.
