@@ -124,6 +124,20 @@ async fn references_get_one_new_record_after_a_writer_is_lost_and_then_no_more()
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn references_get_new_records_while_a_lost_writer_may_hear_through_another_member() {
+    let (chain, colleague) = PushedChain::start().await;
+    let reader = TestMember::start().await;
+    chain.pusher.admit(&reader, "*", &[]).await;
+    chain.lose(colleague).await;
+    until("the reader is connected", || {
+        chain.pusher.cluster().context.is_connected(&reader.id())
+    })
+    .await;
+    assert_eq!(chain.push_again().await, chain.hashes);
+    assert_eq!(chain.push_again().await, chain.hashes);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_upload_renews_the_references_of_a_path_that_was_pushed_without_them() {
     let (chain, colleague) = PushedChain::start().await;
     chain.lose(colleague).await;

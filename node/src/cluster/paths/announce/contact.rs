@@ -65,18 +65,17 @@ impl WriterContact {
     /// Finds the writers that are cut off without having disconnected yet. It waits little longer than a round trip,
     /// and is cancel safe.
     pub(crate) async fn check(&self) {
-        self.check_writers(self.do_logs_travel_indirectly()).await;
+        self.check_writers(true).await;
     }
 
-    /// Like `check`, for each narinfo of a `nix copy`, whose start no request marks. A writer that is not connected
-    /// fails every check, and would have the closure announced each time, so those are checked rarely.
+    /// Like `check`, for each narinfo of a `nix copy`, whose start no request marks. A writer that may hear indirectly
+    /// is a new loss at each check that it fails, which has the closure announced, so those are checked rarely.
     pub(crate) async fn check_for_upload(&self) {
         if is_within(self.state.lock().upload_checked_at, UPLOAD_CHECK_INTERVAL) {
             return;
         }
         let checked_all_at = self.state.lock().upload_checked_all_at;
-        let checks_all = self.do_logs_travel_indirectly()
-            && !is_within(checked_all_at, UPLOAD_CHECK_ALL_INTERVAL);
+        let checks_all = !is_within(checked_all_at, UPLOAD_CHECK_ALL_INTERVAL);
         self.check_writers(checks_all).await;
         let mut state = self.state.lock();
         state.upload_checked_at = Some(Instant::now());
@@ -85,18 +84,23 @@ impl WriterContact {
         }
     }
 
-    /// Returns whether logs also reach the members that this node is not connected to.
-    fn do_logs_travel_indirectly(&self) -> bool {
-        self.context.view.has_bucket() || self.context.network.is_dialing_on_demand()
+    /// Returns whether this node's records may reach a member through the bucket or through another member.
+    fn may_hear_indirectly(&self, node: NodeId) -> bool {
+        let context = &self.context;
+        context.view.has_bucket()
+            || context.network.is_dialing_on_demand()
+            || context.connected().iter().any(|peer| *peer != node)
     }
 
-    /// Checks the connected writers, or with `checks_all` every one.
+    /// Checks the connected writers and, with `checks_all`, those that may hear indirectly.
     async fn check_writers(&self, checks_all: bool) {
         let context = &self.context;
         let writers = self.writers();
+        let mut indirect = writers.clone();
+        indirect.retain(|node| checks_all && self.may_hear_indirectly(*node));
         let mut checks = Vec::new();
         for &node in &writers {
-            if checks_all || context.is_connected(&node) {
+            if indirect.contains(&node) || context.is_connected(&node) {
                 checks.push(has_whole_log_of(context, node).map(move |has_log| (node, has_log)));
             }
         }
@@ -107,11 +111,11 @@ impl WriterContact {
         let mut state = self.state.lock();
         let mut silent_since = BTreeMap::new();
         for (node, _) in replies.iter().filter(|(_, has_log)| !has_log) {
-            // A member that has not been heard since it failed a check has not seen the records written since.
+            // A member that has not been heard since it failed a check has got no records directly since.
             let known = state.silent_since.get(node).copied();
             let idle_time = context.network.link(*node).idle_time();
             let since = known.filter(|since| idle_time >= since.elapsed());
-            if since.is_none() {
+            if since.is_none() || indirect.contains(node) {
                 state.record_loss(log_end);
             }
             if context.is_connected(node) {

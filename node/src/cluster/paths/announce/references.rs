@@ -2,7 +2,8 @@
 //!
 //! A push must survive the removals that this node has not received yet. Those come from members that are out of reach,
 //! and cancel only the records that their authors have seen. So a record is *fresh*, and a reference needs no other, if
-//! no writer is out of reach, or if it was written after this node last lost contact with a member.
+//! no writer is out of reach, or if it was written after the last *loss*: a moment at which a member may have
+//! gone out of reach with this node's log.
 
 use attic_p2p::record::{OriginalPush, PathRecord};
 use attic_store::StorePathHash;
