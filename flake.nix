@@ -7,7 +7,8 @@
     let
       systems = [ "x86_64-linux" "aarch64-linux" "aarch64-darwin" ];
       perSystem = make: nixpkgs.lib.genAttrs systems (system: { default = make nixpkgs.legacyPackages.${system}; });
-      packages = perSystem (pkgs: pkgs.callPackage ./cli/packaging/nix/package.nix { });
+      rustOf = import ./cli/packaging/nix/rust.nix;
+      packages = perSystem (pkgs: pkgs.callPackage ./cli/packaging/nix/package.nix { inherit (rustOf pkgs) rustPlatform; });
 
       # All machines of a system then run one build, whichever nixpkgs they have.
       lockedPackage = { lib, pkgs, ... }:
@@ -29,7 +30,7 @@
     {
       inherit packages;
       devShells = perSystem (pkgs: pkgs.mkShell {
-        packages = with pkgs; [ cargo cargo-nextest clippy rustc rustfmt shellcheck ];
+        packages = with rustOf pkgs; [ cargo clippy rustc rustfmt pkgs.cargo-nextest pkgs.shellcheck ];
       });
       checks = nixpkgs.lib.genAttrs [ "x86_64-linux" "aarch64-linux" ] (system: {
         two-machines = nixpkgs.legacyPackages.${system}.callPackage ./cli/packaging/nix/two-machines.nix { };

@@ -21,7 +21,7 @@ jobs:
     timeout-minutes: 90
     container:
       # The tests install Debian 12's packages, and boot machines in network namespaces.
-      image: rust:1.100.1-bookworm
+      image: rust:bookworm
       options: --privileged --init --shm-size 8g
     steps:
       - uses: actions/checkout@v5
@@ -51,7 +51,7 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: 120
     container:
-      image: rust:1.100.1-bookworm
+      image: rust:bookworm
       options: --privileged --init --shm-size 8g
     steps:
       - uses: actions/checkout@v5

@@ -80,7 +80,7 @@ in
 
     package = mkOption {
       type = types.package;
-      default = pkgs.callPackage ./package.nix { };
+      default = pkgs.callPackage ./package.nix { inherit (import ./rust.nix pkgs) rustPlatform; };
       defaultText = lib.literalMD "the flake's locked package; built with `pkgs` without flakes, on other systems, and when cross-compiling";
       description = "The program to run.";
     };

@@ -6,7 +6,8 @@ let
     inherit lib;
     callPackage = lib.callPackageWith pkgs;
     formats.toml = _: { type = lib.types.anything; generate = name: value: { outPath = "/${name}"; inherit value; }; };
-    rustPlatform.buildRustPackage = package: package // { type = "derivation"; outPath = prefix; };
+    rustPackages.rustc.version = "2";
+    rustPackages.rustPlatform.buildRustPackage = package: package // { type = "derivation"; outPath = prefix; };
     stdenv = { hostPlatform = platforms.${host}; buildPlatform = platforms.${build}; };
     installShellFiles = null;
     runCommand = _: { unchecked }: script: unchecked // { inherit script; };
