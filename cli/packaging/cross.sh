@@ -7,7 +7,8 @@
 # uses Debian's GCC for the target, with a glibc of 2.34 or later: older ones load their resolver at
 # run time. `has-static` only tells whether that is installed.
 #
-# The standard libraries come from conda-forge if micromamba is installed, and else from rustup.
+# The standard libraries come from rustup. Where that has no access to its server, they come from
+# conda-forge, with an older compiler: see older-rustc.sh.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 verb=$1 target=$2
@@ -31,18 +32,17 @@ PATH=$tools/zig/bin:$PATH
 
 # A Linux target may end in the oldest glibc to run on.
 rust_target=${target%%.*}
-if command -v micromamba >/dev/null; then
-  # conda-forge's newest compiler is older than the project's, but suffices for the program.
+version=$(sed -n 's/^channel = "\(.*\)"/\1/p' rust-toolchain.toml)
+# Since rustup 1.30, `target add` fails if the toolchain is not installed yet.
+if ! rustup toolchain install "$version" --no-self-update --profile minimal --target "$rust_target"; then
   version=1.96.0
-  set -- --ignore-rust-version "$@"
+  echo "cross.sh: taking Rust $version from conda-forge instead" >&2
   [ -d "$tools/rust-$version/lib/rustlib/$rust_target" ] ||
     micromamba create --quiet --yes --no-deps --prefix "$tools/rust-$version" --channel conda-forge "rust=$version" \
       rust-std-{x86_64-unknown-linux-gnu,"$rust_target"}="$version"
   PATH=$tools/rust-$version/bin:$PATH
-else
-  # Since rustup 1.30, `target add` fails if the toolchain is not installed yet.
-  version=$(sed -n 's/^channel = "\(.*\)"/\1/p' rust-toolchain.toml)
-  rustup toolchain install "$version" --no-self-update --profile minimal --target "$rust_target"
+  export RUSTC_WORKSPACE_WRAPPER=$PWD/cli/packaging/older-rustc.sh
+  set -- --ignore-rust-version "$@"
 fi
 
 target_dir=${CARGO_TARGET_DIR:-target}/cross
