@@ -321,9 +321,6 @@ fn client_hint(error: &ClientError, shell: &ShellContext) -> Option<String> {
 
 fn refusal_hint(error: &ClientError, shell: &ShellContext) -> Option<String> {
     let hint: &str = match error.kind() {
-        _ if error.is_unknown_route() || error.is_unknown_field() => {
-            "the node is older than this program: upgrade it"
-        }
         Some(ErrorKind::NotIssuer) => {
             "with a backup, `attic-node cluster restore FILE` makes this node an administrator"
         }

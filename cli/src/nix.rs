@@ -213,7 +213,7 @@ impl LocalStore {
     pub(crate) fn read_derivation(&self, derivation: &StorePath) -> Result<String, NixError> {
         let file = self.location(derivation);
         let bytes = fs::read(&file).map_err(|error| NixError::Read(file, error))?;
-        Ok(String::from_utf8_lossy(&bytes).into_owned())
+        Ok(String::from_utf8_lossy_owned(bytes))
     }
 
     fn evaluate(&self, installable: &Path) -> Result<Vec<StorePath>, NixError> {
@@ -362,7 +362,7 @@ fn run(name: &'static str, command: &mut Command) -> Result<String, NixError> {
     if !output.status.success() {
         return Err(NixError::Command(name, error_message(&output)));
     }
-    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+    Ok(String::from_utf8_lossy_owned(output.stdout))
 }
 
 pub(crate) const PATH_INFO: &str = "nix path-info";

@@ -30,7 +30,7 @@
 //!
 //! POST   push                      PlanRequest -> PushPlanReply
 //! POST   push/uses                 UsedPathsRequest
-//! POST   push/private              PrivatePathsQuery -> PrivatePathsReply
+//! POST   push/private              PrivatePathsQuery -> PrivatePathsReport
 //! POST   push/{session}/missing?path=<name>  n × 32 bytes -> ⌈n/8⌉ bytes   see `wire`
 //! PUT    push/{session}/chunks     chunk records -> ChunksReply  see `wire`
 //! PUT    push/{session}/list/{hash}?from=<n>  m × 32 bytes -> 204  ids n..n+m of a path to commit
@@ -73,7 +73,7 @@ pub use self::pins::{PinPut, PinView};
 pub use self::push::{
     COMMIT_PATHS_MAX, ChunksReply, CommitOutcome, CommitPath, CommitReply, CommitRequest,
     CommitResult, LISTED_MAX, PLAN_PATHS_MAX, PlanPath, PlanRequest, PrivatePathsQuery,
-    PrivatePathsReply, PrivatePathsReport, PushPlanReply, SessionGrant, UsedPathsRequest,
+    PrivatePathsReport, PushPlanReply, SessionGrant, UsedPathsRequest,
 };
 pub use self::status::{NodeStatus, UpstreamStatus};
 pub use self::usage::{CacheUsage, StoreUsage, UsageReply};

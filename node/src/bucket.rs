@@ -506,7 +506,7 @@ const ENTRY_OBJECT_LEN_MAX: u64 = ENTRY_LEN_MAX as u64 + 64;
 /// Lifetime and maximum number of cached index misses.
 const MISS_TTL: Duration = Duration::from_secs(30);
 const MISSES_MAX: usize = 4096;
-const INCOMPLETE_TTL: Duration = Duration::from_secs(24 * 60 * 60);
+const INCOMPLETE_TTL: Duration = Duration::from_hours(24);
 /// How long members' reports about a verified pack are ignored.
-const VERIFIED_TTL: Duration = Duration::from_secs(24 * 60 * 60);
+const VERIFIED_TTL: Duration = Duration::from_hours(24);
 const VERIFIED_MAX: usize = 1 << 16;

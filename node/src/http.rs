@@ -10,7 +10,6 @@
 //! - Authorization precedes any lookup. A private cache gives an unauthorized reader the same bytes as a missing cache.
 //! - A refused write gets a one-line reason.
 
-use std::convert::Infallible;
 use std::future::{Ready, ready};
 use std::sync::Arc;
 
@@ -143,11 +142,11 @@ impl ConnectionService {
     }
 }
 
-type ServiceResult = Result<Response<Body>, Infallible>;
+type ServiceResult = Result<Response<Body>, !>;
 
 impl Service<Request<Incoming>> for ConnectionService {
     type Response = Response<Body>;
-    type Error = Infallible;
+    type Error = !;
     /// Dropping it abandons the request.
     type Future = Either<Ready<ServiceResult>, BoxFuture<'static, ServiceResult>>;
 

@@ -46,14 +46,14 @@ const BACKOFF_FIRST: Duration = Duration::from_secs(1);
 /// Pairs of a time since the last connection closed, and the maximum backoff within that time. Partitions usually heal,
 /// and only a dial detects that. Other targets use `BACKOFF_MAX`.
 const BACKOFF_CAPS: [(Duration, Duration); 2] = [
-    (Duration::from_secs(3600), BACKOFF_LOST_MAX),
-    (Duration::from_secs(24 * 3600), Duration::from_secs(60)),
+    (Duration::from_hours(1), BACKOFF_LOST_MAX),
+    (Duration::from_hours(24), Duration::from_secs(60)),
 ];
 /// Maximum backoff for a peer that was connected within the last hour, unless many peers are lost.
 pub const BACKOFF_LOST_MAX: Duration = Duration::from_secs(6);
 /// The backoff cap is at least this much per lost peer, to leave capacity for other dials.
 const BACKOFF_PER_LOST_PEER: Duration = Duration::from_secs(1);
-const BACKOFF_MAX: Duration = Duration::from_secs(5 * 60);
+const BACKOFF_MAX: Duration = Duration::from_mins(5);
 /// Maximum backoff for a peer that is connected through a relay.
 const BACKOFF_RELAYED_MAX: Duration = Duration::from_secs(60);
 /// Maximum backoff for a configured public address that was never reached. A machine there may be waiting for this dial

@@ -118,7 +118,7 @@ pub struct Directory {
     promises: BTreeMap<CacheId, HolderIndex>,
     removals: SortedSet<RemovalRow>,
     tombstones: SortedSet<Tombstone>,
-    /// The NARs that each quarantine bans. The digest leaves it out, as it does on members of 0.9.0.
+    /// The NARs that each quarantine bans. The digest leaves it out, as it does on members of 0.10.0.
     quarantined_versions: BTreeMap<Tombstone, Vec<NarTag>>,
     notes: SortedSet<AddedSignaturesRow>,
     /// The names of retired signing keys, by cache and author. They come from notes.

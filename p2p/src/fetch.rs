@@ -69,7 +69,7 @@ pub const STALLED_AFTER: Duration = Duration::from_secs(1);
 /// A download fails if no source has any needed section for this long.
 pub const NO_SOURCE_AFTER: Duration = Duration::from_secs(5);
 /// A client's download fails if no chunk arrives for this long, however busy its sources are. Nix waits five minutes.
-pub const WAIT_MAX: Duration = Duration::from_secs(240);
+pub const WAIT_MAX: Duration = Duration::from_mins(4);
 
 #[derive(Clone, Debug)]
 pub struct FetchOptions {

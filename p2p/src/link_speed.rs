@@ -170,7 +170,7 @@ impl Throughput {
 /// On two cores of a 2 GHz Xeon, deltas stop paying between 120 and 140 Mbit/s (`bench update`).
 const FAST_RATE: u64 = 15_000_000;
 /// How long after the last reply a measured rate still counts.
-const SLOW_FOR: Duration = Duration::from_secs(10 * 60);
+const SLOW_FOR: Duration = Duration::from_mins(10);
 /// Replies that are further apart belong to different transfers.
 const BURST_PAUSE: Duration = Duration::from_millis(500);
 /// The link is measured again once deltas have taken this many times as long as a measurement would.

@@ -23,11 +23,11 @@ const SLOW_IN_FLIGHT_MIN: u64 = 128 << 10;
 /// Peers below this many bytes a second are assumed to share one slow physical line, such as this machine's uplink.
 const SHARED_LINE_RATE: u64 = 4 << 20;
 /// Duration of a peer's first ban.
-pub const BANNED_FOR: Duration = Duration::from_secs(600);
+pub const BANNED_FOR: Duration = Duration::from_mins(10);
 /// Maximum ban duration. Each strike doubles the duration.
-const BANNED_FOR_MAX: Duration = Duration::from_secs(6 * 3600);
+const BANNED_FOR_MAX: Duration = Duration::from_hours(6);
 /// A past ban counts as a *strike*, which expires after this long without another.
-const STRIKE_DECAY: Duration = Duration::from_secs(3600);
+const STRIKE_DECAY: Duration = Duration::from_hours(1);
 
 #[derive(Debug, Default)]
 pub struct PeerTable {

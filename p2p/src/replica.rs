@@ -743,7 +743,7 @@ impl<L: LogStore> Replica<L> {
 }
 
 /// Delay before an oversized log is fetched again.
-const TOO_LONG_PAUSE: Duration = Duration::from_secs(5 * 60);
+const TOO_LONG_PAUSE: Duration = Duration::from_mins(5);
 
 /// How long a starting node waits for a first peer before it writes.
 const START_TIMEOUT_ALONE: Duration = Duration::from_secs(3);

@@ -24,7 +24,7 @@ mod tests {
     fn pauses_double_up_to_the_longest() {
         let backoff = Backoff {
             first: Duration::from_secs(1),
-            max: Duration::from_secs(300),
+            max: Duration::from_mins(5),
         };
         let seconds = [0, 1, 2, 8, 9, u32::MAX]
             .map(|earlier_failures| backoff.pause(earlier_failures).as_secs());

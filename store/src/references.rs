@@ -124,7 +124,6 @@ fn prefix(hash: &StorePathHash) -> [u8; 4] {
 
 #[cfg(test)]
 mod tests {
-    use std::convert::Infallible;
 
     use crate::hash::NarHash;
     use crate::store_path::StorePath;
@@ -158,7 +157,7 @@ mod tests {
         let mut looked_up = 0;
         let Ok(()) = index(&rows).retain_unreferenced(&mut paths, |info| {
             looked_up += 1;
-            Ok::<_, Infallible>(Some(info.clone()))
+            Ok::<_, !>(Some(info.clone()))
         });
         assert_eq!((paths, looked_up), (set(&[1]), 1));
     }

@@ -191,7 +191,7 @@ impl RunningProgram {
         ProgramOutcome {
             command: self.command.clone(),
             status: output.status,
-            stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
+            stdout: String::from_utf8_lossy_owned(output.stdout),
             stderr: without_slow_steps(&String::from_utf8_lossy(&output.stderr)),
         }
     }

@@ -4,7 +4,6 @@
 //! picks each fault; [`FaultProxy::seeded`] fails a random share of requests.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -520,7 +519,7 @@ fn injected_response(
     text: &'static str,
 ) -> Response<BoxBody<Bytes, AnyError>> {
     lock(record).status = Some(status);
-    let body = Full::from(text).map_err(|never: Infallible| match never {});
+    let body = Full::from(text).map_err(|never| match never {});
     let mut response = Response::new(body.boxed());
     *response.status_mut() = status.try_into().expect("a status code");
     response

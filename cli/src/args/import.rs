@@ -83,7 +83,7 @@ fn parse_database_file(text: &str) -> Result<PathBuf, String> {
                 .to_owned(),
         ),
         Some(("sqlite", rest)) => {
-            let path = rest.strip_prefix("//").unwrap_or(rest);
+            let path = rest.trim_prefix("//");
             expand_home(path.split('?').next().unwrap_or(path))
         }
         _ => expand_home(text),

@@ -105,7 +105,7 @@ pub(super) fn parse_cache_name(text: &str) -> Result<CacheName, String> {
 
 /// Reads `NAME` or `NAME:`.
 pub(super) fn parse_login_name(text: &str) -> Result<LoginName, &'static str> {
-    text.strip_suffix(':').unwrap_or(text).parse()
+    text.trim_suffix(':').parse()
 }
 
 /// Subcommands that use the default login. Not `watch-store`, `queue` or `ci`: a login must not redirect a service.

@@ -111,16 +111,6 @@ impl ClientError {
         self.is(ErrorKind::NotFound)
     }
 
-    /// Whether the node is too old to know the route. Older nodes report that only in the message text.
-    pub(crate) fn is_unknown_route(&self) -> bool {
-        self.is(ErrorKind::NotFound) && self.to_string() == "no such route"
-    }
-
-    /// Whether the node is too old to know a field of the request. Older nodes report that only in the message text.
-    pub(crate) fn is_unknown_field(&self) -> bool {
-        self.status() == Some(400) && self.to_string().contains("unknown field")
-    }
-
     /// Whether a 403 is due to the token's rights, and not to the node's rights in its cluster. Only the text tells.
     pub(crate) fn is_token_insufficient(&self) -> bool {
         let is_forbidden = self.status() == Some(403) && !self.is(ErrorKind::WrongToken);

@@ -32,7 +32,7 @@ pub(crate) fn cross_origin_target(response: &Response) -> Option<Url> {
 /// The query is left out, since it may contain a secret.
 pub(crate) fn endpoint_of(target: &Url, route: &str) -> String {
     let route = route.split('?').next().unwrap_or(route);
-    let path = target.path().strip_suffix(route).unwrap_or(target.path());
+    let path = target.path().trim_suffix(route);
     format!("{}{path}", target.origin().ascii_serialization())
 }
 

@@ -65,7 +65,7 @@ mod tests {
         check(50, 0.5, None, ms(2000));
         check(u32::MAX, 0.0, None, ms(0));
         check(1, 0.0, Some(ms(7000)), ms(7000));
-        check(1, 0.5, Some(Duration::from_secs(86_400)), ms(30_025));
+        check(1, 0.5, Some(Duration::from_hours(24)), ms(30_025));
     }
 
     /// 30 % of requests fail, and a push makes thousands.

@@ -40,7 +40,7 @@ use attic_node_core::api::{
     GcRequest, GcStatus, InviteReply, InviteRequest, JoinReply, JoinRequest, KeyImport, KeyRetire,
     KeyRotate, LeaveReply, LeaveRequest, NodeId, NodeStatus, PathPage, PathView,
     PathsByPusherReply, PathsByPusherRequest, PeerView, PinPut, PinView, PlanRequest,
-    PrivatePathsQuery, PrivatePathsReply, PushPlanReply, RemoveReply, RemoveRequest, RevokeReply,
+    PrivatePathsQuery, PrivatePathsReport, PushPlanReply, RemoveReply, RemoveRequest, RevokeReply,
     UsageReply, UsedPathsRequest, VerifyReply, VerifyRequest,
 };
 use attic_store::cache_name::CacheName;
@@ -369,7 +369,7 @@ impl Client {
     pub(crate) async fn private_paths(
         &self,
         query: &PrivatePathsQuery,
-    ) -> Result<PrivatePathsReply> {
+    ) -> Result<PrivatePathsReport> {
         self.post("push/private", query).await?.json()
     }
 
@@ -748,6 +748,6 @@ fn segment(text: &str) -> String {
 /// This keeps a request line below the 4 KiB that reverse proxies accept.
 const HASHES_PER_URL: usize = 100;
 /// A commit may be queued behind other large commits at the node.
-const COMMIT_WAIT_MAX: Duration = Duration::from_secs(600);
+const COMMIT_WAIT_MAX: Duration = Duration::from_mins(10);
 /// Bytes of NAR per second that even a slow disk lets a node read and hash.
 const COMMIT_SPEED_MIN: u64 = 10 << 20;

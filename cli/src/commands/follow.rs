@@ -167,7 +167,7 @@ async fn select_caches(
 
 /// The nix-darwin module writes the id of the activation process into this file.
 const ACTIVATION_PID: &str = "/var/run/attic-node-activation.pid";
-const ACTIVATION_MAX: Duration = Duration::from_secs(30 * 60);
+const ACTIVATION_MAX: Duration = Duration::from_mins(30);
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 const CATCH_UP_PERIOD: Duration = Duration::from_secs(60);
 const MISSING_CACHE_DELAY: Duration = Duration::from_secs(2);

@@ -54,10 +54,7 @@ pub(super) async fn run(context: &Context, subcommand: KeyCommand) -> Result<()>
         } => {
             client.cache(cache).await?;
             ui.confirm(*confirm, format_args!("End this key of \"{cache}\"? A Nix that trusts no newer one stops using the cache."))?;
-            let request = KeyRetire {
-                key: key.clone(),
-                force: false,
-            };
+            let request = KeyRetire { key: key.clone() };
             let waiting = ui.wait("Signing paths again");
             let retired = client.retire_key(cache, &request).await?;
             drop(waiting);

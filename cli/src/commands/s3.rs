@@ -84,7 +84,7 @@ fn print(ui: &Ui, report: &BucketCheckReport) -> Result<()> {
 
 /// The life-cycle rule for a bucket that keeps old versions, by its name, `s3://<bucket>/<prefix>`.
 fn life_cycle_rule(name: &str) -> String {
-    let path = name.strip_prefix("s3://").unwrap_or(name);
+    let path = name.trim_prefix("s3://");
     let prefix = path.split_once('/').map_or("", |(_, prefix)| prefix);
     format!(
         "The bucket keeps old versions: deleted data takes space until a life-cycle rule removes it.\n\

@@ -1,6 +1,5 @@
 //! `watch-store`: finds new paths in Nix's database, and pushes them through a temporary queue.
 
-use std::convert::Infallible;
 use std::env;
 use std::fs;
 use std::time::Duration;
@@ -122,7 +121,7 @@ impl NewPathFinder {
     }
 
     /// Searches, and writes the metrics when they are due. Cancel safe.
-    async fn search_forever(&mut self, ui: &Ui) -> Infallible {
+    async fn search_forever(&mut self, ui: &Ui) -> ! {
         let mut was_failing = false;
         let mut pause = SEARCH_INTERVAL;
         loop {

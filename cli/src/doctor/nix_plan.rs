@@ -337,7 +337,7 @@ fn unknown_paths(mut command: Command, paths: &[StorePath]) -> Result<Vec<StoreP
 
 fn stderr_of(mut command: Command) -> Result<String, NixRunError> {
     let output = output_within(&mut command, PLAN_TIMEOUT)?;
-    Ok(String::from_utf8_lossy(&output.stderr).into_owned())
+    Ok(String::from_utf8_lossy_owned(output.stderr))
 }
 
 fn path_arguments<'a>(paths: impl Iterator<Item = &'a StorePath>) -> String {
@@ -364,7 +364,7 @@ const WILL_BUILD: &str = "will be built";
 #[rustfmt::skip]
 const SHORT_TIMEOUT_OPTIONS: [&str; 6] = ["--option", "connect-timeout", "3", "--option", "download-attempts", "1"];
 /// The time limit of a dry run, which may have to evaluate a flake.
-const PLAN_TIMEOUT: Duration = Duration::from_secs(120);
+const PLAN_TIMEOUT: Duration = Duration::from_mins(2);
 
 #[cfg(test)]
 mod tests {

@@ -370,7 +370,7 @@ fn unload(changes: ChangeReporter, job: &str) -> Result<()> {
 }
 
 /// Longer than the `ExitTimeOut` of the node's job.
-const UNLOAD_MAX: Duration = Duration::from_secs(120);
+const UNLOAD_MAX: Duration = Duration::from_mins(2);
 const WAIT_FOR_BUILDS: &str =
     "wait for the running Nix builds, which a restart of the daemon would end";
 const RESTART_BY_HAND: &str = "the Nix daemon has not read its changed configuration, and no service manager runs it: stop nix-daemon and start it again";

@@ -51,13 +51,13 @@ pub(crate) fn nix(features: &str) -> Command {
 /// The text of `nix-store --version`, such as `nix-store (Nix) 2.8.0`.
 pub(crate) fn version_text() -> Option<String> {
     let output = output_within(nix_command("nix-store").arg("--version"), QUERY_TIMEOUT).ok()?;
-    Some(String::from_utf8_lossy(&output.stdout).into_owned())
+    Some(String::from_utf8_lossy_owned(output.stdout))
 }
 
 /// `None` if the command fails.
 pub(crate) fn stdout_of(command: &mut Command) -> Option<String> {
     let output = command.output().ok().filter(|run| run.status.success())?;
-    Some(String::from_utf8_lossy(&output.stdout).into_owned())
+    Some(String::from_utf8_lossy_owned(output.stdout))
 }
 
 /// Runs two independent queries at the same time, since each spends tens of milliseconds on starting Nix.
@@ -128,7 +128,7 @@ pub(super) fn error_message(output: &Output) -> String {
     let message = lines
         .join(" ")
         .replace("does not exist in the store", "is not valid");
-    redact(message.strip_prefix("error: ").unwrap_or(&message))
+    redact(message.trim_prefix("error: "))
 }
 
 /// Warnings and errors, without the debugging output before them.

@@ -100,7 +100,7 @@ impl NixSettings {
         command.arg("show-config").envs(environment.iter().copied());
         let output = output_within(&mut command, QUERY_TIMEOUT)?;
         Ok(Self {
-            text: String::from_utf8_lossy(&output.stdout).into_owned(),
+            text: String::from_utf8_lossy_owned(output.stdout),
             has_no_network: String::from_utf8_lossy(&output.stderr).contains("Internet access"),
         })
     }

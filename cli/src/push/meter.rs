@@ -2,7 +2,6 @@
 //! have it. It does not count when it is read, since reading is up to 24 MiB ahead.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
@@ -62,7 +61,7 @@ impl ProgressMeter {
         paths: &[Arc<LocalPath>],
         batches: &[UploadBatch],
         observer: &dyn PushObserver,
-    ) -> Infallible {
+    ) -> ! {
         let mut unacknowledged = 0;
         loop {
             let path = self

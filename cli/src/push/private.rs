@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-use attic_node_core::api::{PrivatePathsQuery, PrivatePathsReply};
+use attic_node_core::api::PrivatePathsQuery;
 use attic_node_core::auto_push::policy::attributes::PathPrivacy;
 use attic_node_core::config::nix_conf::{private_keys, trusted_keys};
 use attic_store::{CacheName, PathInfo, StorePathHash};
@@ -28,19 +28,7 @@ pub(crate) async fn find(
             trusted_keys: Some(trusted_keys(Path::new("/"))),
             private_keys: private_keys.clone(),
         };
-        let report = match client.private_paths(&query).await? {
-            PrivatePathsReply::Report(report)
-                if report.has_checked_keys || private_keys.is_empty() =>
-            {
-                report
-            }
-            // A node before 0.9.0 ignores the keys, so its reply would let private paths be published.
-            PrivatePathsReply::Report(_) | PrivatePathsReply::Paths(_) => {
-                let cause = "the node is too old to recognise private paths";
-                let request = "POST push/private".to_owned();
-                return Err(ClientError::BadResponse(request, Some(cause.into())));
-            }
-        };
+        let report = client.private_paths(&query).await?;
         let [private, unknown, stored] =
             [report.private, report.unknown, report.held].map(BTreeSet::from_iter);
         for info in &query.paths {

@@ -174,7 +174,7 @@ pub(crate) fn retry_delay(failures: u32) -> u64 {
 
 const BACKOFF: Backoff = Backoff {
     first: Duration::from_secs(1),
-    max: Duration::from_secs(3600),
+    max: Duration::from_hours(1),
 };
 /// Seconds for which a path that cannot be pushed is kept: a weekend and some days.
 pub(crate) const KEPT_MAX: u64 = 7 * 86_400;

@@ -56,8 +56,8 @@ impl PushTimeLimits {
     /// Allows an hour in all, and five minutes for a node that is down. A `timeout` from the user replaces both.
     pub(crate) fn from_now(timeout: Option<Duration>) -> Self {
         Self {
-            deadline: Instant::now() + timeout.unwrap_or(Duration::from_secs(60 * 60)),
-            outage_max: timeout.unwrap_or(Duration::from_secs(5 * 60)),
+            deadline: Instant::now() + timeout.unwrap_or(Duration::from_hours(1)),
+            outage_max: timeout.unwrap_or(Duration::from_mins(5)),
         }
     }
 }

@@ -165,13 +165,9 @@ pub struct KeyImport {
 
 /// Ends an old key of a cache: `POST caches/{name}/key/retire`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
 pub struct KeyRetire {
     /// The public key, or its name.
     pub key: String,
-    /// Has no effect. The command line of 0.9.0 sends it.
-    #[serde(default)]
-    pub force: bool,
 }
 
 /// Switches to a new signing key and re-signs all existing paths.

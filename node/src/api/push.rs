@@ -164,7 +164,7 @@ pub struct PrivatePathsQuery {
     pub cache: CacheName,
     /// The paths with the signatures that the client's Nix has; at most [`PLAN_PATHS_MAX`].
     pub paths: Vec<PathInfo>,
-    /// Whether the client takes a [`PrivatePathsReply::Report`]. An older node ignores this.
+    /// Always true. Without it, a node of 0.10.0 replies with a plain list.
     #[serde(default, skip_serializing_if = "is_default")]
     pub report_unknown: bool,
     /// The keys that the client's Nix trusts. They show which tenants' caches it uses. Without them, the node takes the
@@ -175,15 +175,6 @@ pub struct PrivatePathsQuery {
     /// with `trusted_keys`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub private_keys: Vec<PublicKey>,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(untagged)]
-pub enum PrivatePathsReply {
-    /// The paths that are private, or may be.
-    Paths(Vec<StorePathHash>),
-    /// A report that separates the private paths from those that may be private.
-    Report(PrivatePathsReport),
 }
 
 /// The paths of a [`PrivatePathsQuery`] that are not known to be public, in order.
@@ -199,7 +190,7 @@ pub struct PrivatePathsReport {
     /// The private paths that came without the signature of a private cache.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unsigned: Vec<StorePathHash>,
-    /// Whether the query had `private_keys`, and they were checked. An older node ignores them.
+    /// Whether the query had `private_keys`, and they were checked. The command line of 0.10.0 requires that.
     #[serde(default, skip_serializing_if = "is_default")]
     pub has_checked_keys: bool,
 }
@@ -214,9 +205,6 @@ pub struct SessionGrant {
     /// Whether `/missing` takes [`wire::ChunkProof`](super::wire::ChunkProof)s, not ids. True except for the admin.
     #[serde(default, skip_serializing_if = "is_default")]
     pub prove_chunks: bool,
-    /// Always true. Without it, the command line of 0.9.0 sends no [`CommitPath::build_seconds`].
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub takes_build_times: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

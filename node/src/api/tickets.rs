@@ -69,7 +69,8 @@ pub struct UnawareMember {
     /// Its self-reported name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
-    /// Always false. The command line of 0.9.0 requires this field.
+    /// Always false. The command line of 0.10.0 requires this field.
+    #[serde(skip_deserializing)]
     pub too_old: bool,
 }
 

@@ -1,7 +1,6 @@
 //! Reads the keys that verify tokens from the files in `auth.token-keys`, and follows changes to these files.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -48,13 +47,13 @@ impl KeyFileReader {
 }
 
 impl Worker for KeyFileReader {
-    type Error = Infallible;
+    type Error = !;
 
     fn name(&self) -> &'static str {
         "reader of token keys"
     }
 
-    async fn step(&mut self) -> Result<Duration, Infallible> {
+    async fn step(&mut self) -> Result<Duration, !> {
         if self.config.token_keys.is_empty() {
             return Ok(UNTIL_WOKEN);
         }

@@ -222,7 +222,7 @@ const ALGORITHMS: &[Algorithm] = &[
     Algorithm::EdDSA,
 ];
 /// How long keys are cached, and so how long a withdrawn key stays valid.
-const KEYS_AGE_MAX: Duration = Duration::from_secs(300);
+const KEYS_AGE_MAX: Duration = Duration::from_mins(5);
 const FETCH_PAUSE: Duration = Duration::from_secs(10);
 const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 const DOCUMENT_LEN_MAX: usize = 1 << 20;

@@ -87,6 +87,6 @@ impl PackDamage {
 pub(super) const DAMAGE_MARK_PREFIX: &str = "damaged/";
 const SUSPECTS_MAX: usize = 4096;
 /// How long a bad copy is avoided if no keeper confirms the damage.
-const AVOIDED_FOR: Duration = Duration::from_secs(5 * 60);
+const AVOIDED_FOR: Duration = Duration::from_mins(5);
 /// Maximum packs in one report of damage.
 pub(crate) const PACKS_MAX: usize = 256;

@@ -82,7 +82,7 @@ fn add_failure(
     })
 }
 
-const SUMMARY_EVERY: Duration = Duration::from_secs(10 * 60);
+const SUMMARY_EVERY: Duration = Duration::from_mins(10);
 
 #[cfg(test)]
 mod tests {

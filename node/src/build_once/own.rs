@@ -6,7 +6,6 @@
 //! cache. The push's filter excludes paths by name or size, and the node's push policy may withhold others.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -65,13 +64,13 @@ pub(super) fn build_id(outputs: &[StorePath]) -> Option<BuildId> {
 pub(crate) struct BuildWatcher(pub(crate) Arc<ClaimedBuilds>);
 
 impl Worker for BuildWatcher {
-    type Error = Infallible;
+    type Error = !;
 
     fn name(&self) -> &'static str {
         "watcher of builds"
     }
 
-    async fn step(&mut self) -> Result<Duration, Infallible> {
+    async fn step(&mut self) -> Result<Duration, !> {
         let mut to_check = self.0.builds.lock().clone();
         for (build, own) in &to_check {
             // The check is made here, as it is too slow for the hook's request. Nobody waits for a very short build.

@@ -147,7 +147,7 @@ impl Default for CacheSettings {
 const DEFAULT_PRIORITY: i32 = 30;
 
 /// Longer periods are clamped so time arithmetic cannot overflow.
-const RETENTION_MAX: Duration = Duration::from_secs(1000 * 365 * 24 * 60 * 60);
+const RETENTION_MAX: Duration = Duration::from_hours(1000 * 365 * 24);
 pub(crate) const KEYS_MAX: usize = 64;
 
 impl CacheSettings {

@@ -267,4 +267,4 @@ impl ClusterContext {
 }
 
 /// How long a revoked node is banned. The ban may end, because the handshake refuses the node anyway.
-const REVOKED_BAN: Duration = Duration::from_secs(3600);
+const REVOKED_BAN: Duration = Duration::from_hours(1);

@@ -66,7 +66,7 @@ fn by_age(freshness: LogFreshness, clock_lead: Option<Duration>) -> Result<(), D
     }
 }
 
-const CLOCK_LEAD_MAX: Duration = Duration::from_secs(60 * 60);
+const CLOCK_LEAD_MAX: Duration = Duration::from_hours(1);
 
 #[cfg(test)]
 mod tests {

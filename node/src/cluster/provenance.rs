@@ -253,5 +253,5 @@ fn has_manifest(local: &LocalNode, object: &ChunkedNarId) -> bool {
 }
 
 /// These bound the lifetime and number of `supplied` entries. A NAR whose entry is dropped is fetched again.
-const SUPPLIED_TTL: Duration = Duration::from_secs(10 * 60);
+const SUPPLIED_TTL: Duration = Duration::from_mins(10);
 const SUPPLIED_MAX: usize = 1 << 14;

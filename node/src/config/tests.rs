@@ -44,7 +44,7 @@ fn defaults_are_valid_and_their_text_is_a_configuration() {
         Path::new("/home/somebody/.local/share/attic-node")
     );
     assert_eq!(defaults.push.body_max, 32 << 20);
-    assert_eq!(defaults.store.upload_grace, Duration::from_secs(86_400));
+    assert_eq!(defaults.store.upload_grace, Duration::from_hours(24));
     assert_eq!(defaults.store.size_cap, None);
 }
 
@@ -269,7 +269,7 @@ fn a_configuration_file_may_be_named_from_home() {
     sources.env.extend([variable]);
     let by_variable = Config::load(&sources).unwrap();
     for config in [by_flag, by_variable] {
-        assert_eq!(config.gc.interval, Duration::from_secs(7 * 3600));
+        assert_eq!(config.gc.interval, Duration::from_hours(7));
     }
 }
 

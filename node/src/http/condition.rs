@@ -35,7 +35,7 @@ pub(crate) fn select_range(
 pub(crate) fn is_etag_listed(header: &[u8], etag: &[u8]) -> bool {
     let is_same = |tag: &[u8]| {
         let tag = tag.trim_ascii();
-        tag.strip_prefix(b"W/").unwrap_or(tag) == etag
+        tag.trim_prefix(b"W/") == etag
     };
     header.trim_ascii() == b"*" || header.split(|byte| *byte == b',').any(is_same)
 }

@@ -284,7 +284,7 @@ mod tests {
     const TIMEOUTS: ConnectionTimeouts = ConnectionTimeouts {
         head: Duration::from_secs(10),
         idle: Duration::from_secs(90),
-        send: Duration::from_secs(600),
+        send: Duration::from_mins(10),
     };
     const SLOW_HEAD: ConnectionState = ConnectionState::TimedOut("request head takes too long");
 

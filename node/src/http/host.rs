@@ -18,7 +18,7 @@ impl AllowedHosts {
         if parse_ip(host).is_some() || host.eq_ignore_ascii_case("localhost") {
             return true;
         }
-        let host = host.strip_suffix('.').unwrap_or(host);
+        let host = host.trim_suffix('.');
         self.0.iter().any(|name| name.eq_ignore_ascii_case(host))
     }
 }

@@ -26,7 +26,7 @@ use crate::api::wire::{
 };
 use crate::api::{
     COMMIT_PATHS_MAX, ChunksReply, CommitReply, ErrorKind, PLAN_PATHS_MAX, PlanRequest,
-    PrivatePathsQuery, PrivatePathsReply, PushPlanReply, UsedPathsRequest,
+    PrivatePathsQuery, PrivatePathsReport, PushPlanReply, UsedPathsRequest,
 };
 use crate::auth::Caller;
 use crate::http::request::{ApiResult, AppState, authenticate};
@@ -133,7 +133,7 @@ async fn query_private_paths(
     server: AppState,
     caller: Extension<Caller>,
     request: Request,
-) -> ApiResult<PrivatePathsReply> {
+) -> ApiResult<PrivatePathsReport> {
     let query: PrivatePathsQuery = server.read_json_within(request, body_max(&server)).await?;
     check_count("query", query.paths.len())?;
     if query.private_keys.len() > PRIVATE_KEYS_MAX {
@@ -143,13 +143,7 @@ async fn query_private_paths(
     }
     check_push_right(&server, &caller, &query.cache)?;
     let Extension(caller) = caller;
-    let report_unknown = query.report_unknown;
-    let report = find_private(&server.services, caller, query).await;
-    if report_unknown {
-        return Ok(Json(PrivatePathsReply::Report(report)));
-    }
-    let paths = [report.private, report.unknown].concat();
-    Ok(Json(PrivatePathsReply::Paths(paths)))
+    Ok(Json(find_private(&server.services, caller, query).await))
 }
 
 /// Lists the pushed paths that would still be lost with this machine, and whether the servers are copying them. Users

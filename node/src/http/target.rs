@@ -125,7 +125,7 @@ fn build_trace_key(name: &str) -> Option<String> {
 
 /// The `.debug` suffix is optional; clients use both forms.
 fn debug_info_key(name: &str) -> Option<String> {
-    let id = name.strip_suffix(".debug").unwrap_or(name);
+    let id = name.trim_suffix(".debug");
     is_hex(id, 40).then(|| format!("debuginfo/{id}"))
 }
 

@@ -42,7 +42,7 @@ impl Worker for AttachmentLinker {
         attach_uploads(&self.jobs).await?;
         self.next_run_at =
             Instant::now() + PAUSE_MIN.max(CpuShare::Unhurried.pause_after(begun.elapsed()));
-        Ok(Duration::from_secs(60 * 60))
+        Ok(Duration::from_hours(1))
     }
 
     async fn woken(&mut self) {

@@ -1,6 +1,5 @@
 //! Saves the node's traffic totals to disk every minute, so that a crash loses at most a minute of them.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,13 +12,13 @@ use crate::sys::worker::Worker;
 pub(super) struct TrafficSaver(pub(super) Arc<LocalNode>);
 
 impl Worker for TrafficSaver {
-    type Error = Infallible;
+    type Error = !;
 
     fn name(&self) -> &'static str {
         "traffic saver"
     }
 
-    async fn step(&mut self) -> Result<Duration, Infallible> {
+    async fn step(&mut self) -> Result<Duration, !> {
         save_traffic(Arc::clone(&self.0)).await;
         Ok(Duration::from_secs(60))
     }

@@ -76,4 +76,4 @@ pub(crate) fn is_attachment(key: &str) -> bool {
 pub(crate) const LOGS: &str = "log/";
 pub(crate) const REALISATIONS: [&str; 2] = ["realisations/", "build-trace-v2/"];
 /// If a link's path arrives later than this, the link is announced only after the next upload or start.
-const LINK_WAIT_MAX: Duration = Duration::from_secs(6 * 60 * 60);
+const LINK_WAIT_MAX: Duration = Duration::from_hours(6);

@@ -58,7 +58,7 @@ impl NixStoreReader for ValidPathCatalog {
 
     fn derivation(&self, path: &StorePath) -> Option<String> {
         let bytes = fs::read(self.location(path)).ok()?;
-        Some(String::from_utf8_lossy(&bytes).into_owned())
+        Some(String::from_utf8_lossy_owned(bytes))
     }
 
     fn location(&self, path: &StorePath) -> PathBuf {

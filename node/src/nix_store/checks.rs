@@ -302,7 +302,7 @@ const RUNNING_MAX: usize = 16;
 const WAIT_MAX: Duration = Duration::from_millis(100);
 /// The limits of the cache of paths that have passed. The weight is memory in bytes.
 const PASSED_LIMITS: MapLimits = MapLimits {
-    ttl: Duration::from_secs(24 * 3600),
+    ttl: Duration::from_hours(24),
     len_max: 16 << 10,
     weight_max: 32 << 20,
 };

@@ -2,7 +2,6 @@
 //! each filter that it may see. A NAR is sent in pieces, either compressed or as deltas.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -52,13 +51,13 @@ impl NixStoreWatcher {
 }
 
 impl Worker for NixStoreWatcher {
-    type Error = Infallible;
+    type Error = !;
 
     fn name(&self) -> &'static str {
         "watcher of the local Nix store"
     }
 
-    async fn step(&mut self) -> Result<Duration, Infallible> {
+    async fn step(&mut self) -> Result<Duration, !> {
         let local = Arc::clone(&self.local);
         let is_idle = !self.local.nix_store.needs_refresh();
         let is_due = |at: Instant| at.elapsed() >= REPEAT_AFTER;
@@ -102,13 +101,13 @@ impl OfferAnnouncer {
 }
 
 impl Worker for OfferAnnouncer {
-    type Error = Infallible;
+    type Error = !;
 
     fn name(&self) -> &'static str {
         "announcer of the Nix store"
     }
 
-    async fn step(&mut self) -> Result<Duration, Infallible> {
+    async fn step(&mut self) -> Result<Duration, !> {
         if !self.announced.is_empty() || self.provider.context.local.nix_store.is_shared() {
             let before = std::mem::take(&mut self.announced);
             let announcing = self.provider.announce_changes(before, &mut self.requests);
@@ -148,7 +147,7 @@ impl NixStoreProvider {
             narinfos: Arc::new(NarinfoResponder::new(context.clone())),
             context,
             // The zstd level of each of up to 256 members is remembered for an hour.
-            level_tuners: Mutex::new(expiring_map(Duration::from_secs(3600), 256)),
+            level_tuners: Mutex::new(expiring_map(Duration::from_hours(1), 256)),
             deltas,
         }
     }

@@ -170,4 +170,4 @@ async fn wait_to_retry(error: &FetchError, retries: &mut RetryState) -> bool {
 
 /// Connect and read timeout.
 const TIMEOUT: Duration = Duration::from_secs(30);
-const RETRY_TIME_MAX: Duration = Duration::from_secs(120);
+const RETRY_TIME_MAX: Duration = Duration::from_mins(2);

@@ -177,7 +177,7 @@ const BACKOFF: Backoff = Backoff {
     first: Duration::from_secs(1),
     max: Duration::from_secs(15),
 };
-const PAUSE_MAX: Duration = Duration::from_secs(300);
+const PAUSE_MAX: Duration = Duration::from_mins(5);
 
 #[cfg(test)]
 mod tests {
@@ -207,7 +207,7 @@ mod tests {
                 return Err(io::ErrorKind::Interrupted.into());
             }
             self.done.notify_one();
-            Ok(Duration::from_secs(3600))
+            Ok(Duration::from_hours(1))
         }
     }
 
@@ -255,7 +255,7 @@ mod tests {
         assert_eq!(shown().as_deref(), Some("disk full"));
 
         script.send_replace(|| panic!("bug"));
-        sleep(Duration::from_secs(3600)).await;
+        sleep(Duration::from_hours(1)).await;
         assert_eq!(shown().as_deref(), Some("panic: bug"));
 
         script.send_replace(|| Ok(UNTIL_WOKEN));

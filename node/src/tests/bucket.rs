@@ -140,7 +140,7 @@ impl TestKeeper {
     async fn partition_from(&self, other: &Self) {
         let one = self.member.cluster();
         let two = other.member.cluster();
-        let long = Duration::from_secs(600);
+        let long = Duration::from_mins(10);
         one.context
             .network
             .ban(two.context.me, long, "a partition")
@@ -176,7 +176,7 @@ impl TestKeeper {
                 }
             }
         };
-        let collected = timeout(Duration::from_secs(120), collecting).await;
+        let collected = timeout(Duration::from_mins(2), collecting).await;
         collected.expect("the journal is known soon")
     }
 
@@ -689,7 +689,7 @@ async fn a_keeper_repairs_damage_found_by_a_reader() {
     let location = shared.find(announced.manifest.as_bytes()).unwrap().unwrap();
     let object = keeper.object_of(&location.pack);
     // Give the damaged pack the newest timestamp.
-    let later = SystemTime::now() + Duration::from_secs(30 * 60);
+    let later = SystemTime::now() + Duration::from_mins(30);
     keeper.bucket.set_clock(later);
     corrupt_object(
         &keeper.bucket,

@@ -208,7 +208,7 @@ async fn seconds_until_failure(holder: &PeerLink, on_probe: fn(&PeerLink)) -> Op
     let handle = downloads
         .start_spooled(nar, DownloadPurpose::Client)
         .unwrap();
-    let outcome = timeout(Duration::from_secs(180), handle.until_verified()).await;
+    let outcome = timeout(Duration::from_mins(3), handle.until_verified()).await;
     let seconds = began_at.elapsed().as_secs();
     downloads.shutdown().await;
     outcome.is_ok().then_some(seconds)

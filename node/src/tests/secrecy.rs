@@ -184,7 +184,7 @@ async fn exchange(mut stream: impl AsyncRead + AsyncWrite + Unpin, request: &[u8
     stream.write_all(request).await.unwrap();
     let mut response = Vec::new();
     stream.read_to_end(&mut response).await.unwrap();
-    String::from_utf8_lossy(&response).into_owned()
+    String::from_utf8_lossy_owned(response)
 }
 
 /// axum has no list of a router's paths, but `Debug` shows them.

@@ -220,7 +220,7 @@ async fn a_push_without_a_reachable_signer_gets_busy() {
     let (signer, reader, caller) = cluster().await;
     let here = reader.cluster();
     let there = signer.cluster().context.me;
-    let long = Duration::from_secs(600);
+    let long = Duration::from_mins(10);
     here.context.network.ban(there, long, "a partition").await;
     until("they are parted", || {
         here.context.network.peers().is_empty()

@@ -223,7 +223,7 @@ pub(crate) async fn read_until_closed(stream: &mut TcpStream) -> String {
     let read = timeout(TIMEOUT, stream.read_to_end(&mut response)).await;
     // A reset is as good as an end.
     let _ = read.expect("the node closes the connection");
-    String::from_utf8_lossy(&response).into_owned()
+    String::from_utf8_lossy_owned(response)
 }
 
 /// Shorter than the node's body idle timeout, so a node that waits for a body fails the test.

@@ -79,8 +79,8 @@ impl Default for SafetyLimits {
     fn default() -> Self {
         Self {
             share_max_percent: 20,
-            unreferenced_age: Duration::from_secs(48 * 60 * 60),
-            clocks_apart_max: Duration::from_secs(60 * 60),
+            unreferenced_age: Duration::from_hours(2 * 24),
+            clocks_apart_max: Duration::from_hours(1),
         }
     }
 }

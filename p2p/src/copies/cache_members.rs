@@ -12,9 +12,9 @@ use crate::membership::time::UnixTime;
 use crate::record::{CopyPolicy, MemberPresence, NarTag, VersionTag};
 
 /// A running member writes a heartbeat into its log this often.
-pub const PRESENCE_EVERY: Duration = Duration::from_secs(24 * 60 * 60);
+pub const PRESENCE_EVERY: Duration = Duration::from_hours(24);
 /// Promises lapse this long after a member's last heartbeat, which means an absence of at least a week.
-pub const LAPSE_AFTER: Duration = Duration::from_secs(8 * 24 * 60 * 60);
+pub const LAPSE_AFTER: Duration = Duration::from_hours(8 * 24);
 
 /// The inputs for [`CacheMembers`] that are not in the directory: this node's settings, connections and clock.
 #[derive(Clone, Debug)]

@@ -77,7 +77,7 @@ fn pauses_grow_and_are_bounded() {
     let (mut dialer, now) = knowing(1, AddressOrigin::Configured);
     let first_minute = fail_for(&mut dialer, now, Duration::from_secs(60));
     assert!((4..=8).contains(&first_minute), "{first_minute}");
-    let day = Duration::from_secs(24 * 3600);
+    let day = Duration::from_hours(24);
     let count = fail_for(&mut dialer, now, day);
     // Every 150 to 450 seconds.
     assert!((192..=600).contains(&count), "{count}");
@@ -110,8 +110,8 @@ fn lost_peers_are_found_soon_after_a_partition_heals() {
     let (mut dialer, now) = having_lost(4);
     // A node that was never connected.
     dialer.add(now, &named(1, node(5)), AddressOrigin::Remembered);
-    fail_for(&mut dialer, now, Duration::from_secs(600));
-    let corrected = now + Duration::from_secs(600);
+    fail_for(&mut dialer, now, Duration::from_mins(10));
+    let corrected = now + Duration::from_mins(10);
     for seed in 1..=4 {
         let entry = &dialer.targets[&DialTarget::Node(node(seed))];
         assert!(entry.next_dial().unwrap() <= corrected + BACKOFF_LOST_MAX.mul_f64(1.5));
@@ -142,8 +142,8 @@ fn a_node_that_refuses_is_not_tried_again_because_another_one_is_back() {
 #[test]
 fn a_changed_network_makes_everybody_due() {
     let (mut dialer, now) = knowing(8, AddressOrigin::Configured);
-    fail_for(&mut dialer, now, Duration::from_secs(3600));
-    let later = now + Duration::from_secs(3600);
+    fail_for(&mut dialer, now, Duration::from_hours(1));
+    let later = now + Duration::from_hours(1);
     dialer.on_network_changed(later);
     assert_eq!(dialer.take_due_dials(later + JITTER_MAX, 100).len(), 8);
 }
@@ -319,7 +319,7 @@ fn silent_private_addresses_do_not_block_a_public_one() {
 fn a_relayed_peer_is_dialed_about_once_a_minute() {
     let (mut dialer, now) = knowing(1, AddressOrigin::Remembered);
     dialer.set_relayed(node(1), true);
-    let dials = fail_for(&mut dialer, now, Duration::from_secs(3600));
+    let dials = fail_for(&mut dialer, now, Duration::from_hours(1));
     assert!((50..80).contains(&dials), "{dials}");
 }
 

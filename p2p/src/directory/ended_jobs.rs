@@ -408,4 +408,4 @@ fn is_same_version(one: &PathRecord, other: &PathRecord) -> bool {
 
 /// How long a log outlasts its certificate, which lasts up to 30 days. This allows for clock skew, and lets the job's
 /// unused paths expire first if their cache keeps them for 30 days, so that they need no repeats.
-const LOG_GRACE_PERIOD: Duration = Duration::from_secs(2 * 24 * 60 * 60);
+const LOG_GRACE_PERIOD: Duration = Duration::from_hours(2 * 24);

@@ -32,7 +32,7 @@ use crate::record::{
 
 impl Directory {
     /// How long a tombstone outlasts checkpoints: 400 days.
-    pub const TOMBSTONE_LIFETIME: Duration = Duration::from_secs(400 * 24 * 60 * 60);
+    pub const TOMBSTONE_LIFETIME: Duration = Duration::from_hours(400 * 24);
 
     /// Why a path was removed, if its latest tombstone is from `pushed_at` or later.
     pub fn removed_since(
@@ -599,4 +599,4 @@ pub(super) fn unix_seconds(time: UnixTime) -> u32 {
 /// A push is in the log within this time, unless its node stops in between.
 const ANNOUNCED_WITHIN: Duration = Duration::from_secs(2);
 /// Allows for clock skew, and for a member that was a little behind at its last contact.
-const CLOCK_MARGIN: Duration = Duration::from_secs(30 * 24 * 60 * 60);
+const CLOCK_MARGIN: Duration = Duration::from_hours(30 * 24);

@@ -286,4 +286,4 @@ pub(super) fn is_unmerged(other: &CacheConfig, newest: &CacheConfig) -> bool {
 }
 
 /// The day between two heartbeats, plus a margin for clock skew.
-const JOB_SILENCE_MAX: Duration = Duration::from_secs(26 * 60 * 60);
+const JOB_SILENCE_MAX: Duration = Duration::from_hours(26);

@@ -62,7 +62,7 @@ pub struct CertificateSubject {
 
 impl Certificate {
     /// How long a certificate lives; it may be less under a delegation, but never more.
-    pub const LIFETIME: Duration = Duration::from_secs(30 * 24 * 60 * 60);
+    pub const LIFETIME: Duration = Duration::from_hours(30 * 24);
 
     /// A certificate from `now` on, to be signed with the issuer's key. It ends no later than the issuer's delegation.
     /// `serial` must be random.

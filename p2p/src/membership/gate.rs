@@ -49,7 +49,7 @@ use crate::signed::Signed;
 use crate::transport::gate::{self, AdmissionGate, GateResponse};
 
 /// How long after expiry an issuer still renews a certificate from an open ticket.
-pub const RENEWAL_GRACE: Duration = Duration::from_secs(180 * 24 * 60 * 60);
+pub const RENEWAL_GRACE: Duration = Duration::from_hours(180 * 24);
 
 /// A snapshot of the state that admission depends on.
 #[derive(Clone, Debug)]

@@ -18,15 +18,14 @@ use super::bounded;
 ///
 /// **Shape**: two sets of at most [`Scopes::PATTERNS_MAX`] patterns, ordered. Default is no right
 /// at all. [`Scopes::is_keyless`] travels as the read pattern `-no-key`, which matches no cache name.
-/// So does [`CachePattern::PUBLIC`], which therefore gives no right on a member of 0.9.0. Each of the
-/// [`Scopes::with_public_names`] travels as two read patterns, `NAME` and `--NAME`.
+/// So does [`CachePattern::PUBLIC`]. Version 0.10.0 wrote pairs of read patterns, `NAME` and `--NAME`, beside that one.
+/// They give no right.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "RawScopes", into = "RawScopes")]
 pub struct Scopes {
     read: Vec<CachePattern>,
     write: Vec<CachePattern>,
     is_keyless: bool,
-    public_names: Vec<CachePattern>,
 }
 
 impl Scopes {
@@ -46,39 +45,18 @@ impl Scopes {
         }
         let is_keyless = read.contains(&CachePattern::no_key());
         read.retain(|pattern| *pattern != CachePattern::no_key());
-        let is_marked = |name: &CachePattern| name.mark().is_some_and(|mark| read.contains(&mark));
-        let public_names: Vec<_> = read
+        let pairs: Vec<_> = read
             .iter()
-            .filter(|name| is_marked(name))
-            .cloned()
+            .filter_map(|name| Some([name.clone(), name.mark()?]))
+            .filter(|[_, mark]| read.contains(mark))
+            .flatten()
             .collect();
-        for name in &public_names {
-            read.retain(|pattern| pattern != name && Some(pattern) != name.mark().as_ref());
-        }
+        read.retain(|pattern| !pairs.contains(pattern));
         Ok(Self {
             read,
             write,
             is_keyless,
-            public_names,
         })
-    }
-
-    /// Names the first few caches that are public now, as 0.9.0 knows only rights by name. This version ignores
-    /// the names, so they give no right to a private cache that takes one later.
-    pub fn with_public_names(mut self, names: impl IntoIterator<Item = CachePattern>) -> Self {
-        if !self.read.iter().any(CachePattern::is_public) {
-            return self;
-        }
-        let free = Self::PATTERNS_MAX - self.read.len() - usize::from(self.is_keyless);
-        let is_needed = |name: &CachePattern| {
-            name.mark().is_some() && !self.read.iter().any(|wide| name.is_within(wide))
-        };
-        let needed = names.into_iter().filter(is_needed);
-        let mut names: Vec<_> = needed.take(PUBLIC_NAMES_MAX.min(free / 2)).collect();
-        names.sort_unstable();
-        names.dedup();
-        self.public_names = names;
-        self
     }
 
     /// The same scopes for a node that gets no signing key.
@@ -86,7 +64,7 @@ impl Scopes {
     /// **Errors**: the flag is encoded as a read pattern, and the limit on read patterns is reached.
     pub fn keyless(mut self) -> Result<Self, ScopesError> {
         self.read.push(CachePattern::no_key());
-        Ok(Self::new(self.read, self.write)?.with_public_names(self.public_names))
+        Self::new(self.read, self.write)
     }
 
     /// Whether the node gets no cache's signing key, so that other members have to sign the paths that it pushes.
@@ -163,13 +141,11 @@ impl Scopes {
             all
         };
         let reads_max = Self::PATTERNS_MAX - usize::from(is_keyless);
-        let joined = Self {
+        Self {
             read: join(&self.read, &other.read, reads_max),
             write: join(&self.write, &other.write, Self::PATTERNS_MAX),
             is_keyless,
-            public_names: Vec::new(),
-        };
-        joined.with_public_names(other.public_names.clone())
+        }
     }
 
     /// Whether `outer` allows everything that these scopes allow.
@@ -184,9 +160,6 @@ impl Scopes {
             && !(outer.is_keyless && self.may_sign_any())
     }
 }
-
-/// Leaves room for other patterns, since a [`Scopes::union`] with too many becomes `*`.
-const PUBLIC_NAMES_MAX: usize = 4;
 
 #[derive(Serialize, Deserialize)]
 struct RawScopes {
@@ -209,10 +182,6 @@ impl From<Scopes> for RawScopes {
         let mut read = scopes.read;
         if scopes.is_keyless {
             read.push(CachePattern::no_key());
-        }
-        for name in scopes.public_names {
-            read.extend(name.mark());
-            read.push(name);
         }
         read.sort_unstable();
         read.dedup();
@@ -439,12 +408,10 @@ mod tests {
     }
 
     #[test]
-    fn the_right_to_public_caches_is_a_list_of_names_to_older_versions() {
-        let public = scopes(&["-public"], &["team"]).with_public_names([pattern("main")]);
-        let bytes = postcard::to_vec(&public).unwrap();
-        let lists: (Vec<&str>, Vec<&str>) = postcard::from_bytes(&bytes).unwrap();
-        assert_eq!(lists, (vec!["--main", "-public", "main"], vec!["team"]));
-        assert_eq!(postcard::from_bytes(&bytes).as_ref(), Ok(&public));
+    fn the_names_that_0_10_0_wrote_beside_the_public_caches_give_no_right() {
+        let lists = (vec!["--main", "-public", "main"], vec!["team"]);
+        let public: Scopes = postcard::from_bytes(&postcard::to_vec(&lists).unwrap()).unwrap();
+        assert_eq!(public, scopes(&["-public"], &["team"]));
         for (cache, is_public, expected) in [
             ("main", true, true),
             ("later", true, true),

@@ -181,7 +181,7 @@ fn gossip(identity: &Identity, options: &NetworkOptions) -> Result<Gossipsub, Bo
         .heartbeat_initial_delay(Duration::from_millis(200))
         .history_length(10)
         .history_gossip(5)
-        .duplicate_cache_time(Duration::from_secs(120))
+        .duplicate_cache_time(Duration::from_mins(2))
         .max_transmit_size(GOSSIP_BUFFER_MAX)
         .max_control_messages_sent(GOSSIP_IDS_MAX)
         .connection_handler_queue_len(GOSSIP_QUEUE_MAX)

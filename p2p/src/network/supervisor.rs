@@ -43,7 +43,7 @@ const BACKOFF: Backoff = Backoff {
 const STABLE_AFTER: Duration = Duration::from_secs(60);
 
 /// Closes idle connections. Members' connections are kept alive.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
+const IDLE_TIMEOUT: Duration = Duration::from_mins(2);
 
 /// The capacity, in messages, of each channel between the swarm and the task of a connection.
 const CONNECTION_BUFFER: usize = 64;

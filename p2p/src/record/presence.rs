@@ -84,7 +84,7 @@ impl MemberPresence {
 pub struct MemberAbilities(u64);
 
 impl MemberAbilities {
-    /// The bits that every program sets since 0.9.0, which was the first with bit 10. Members of 0.9.0 read each one.
+    /// The bits that every program sets since 0.9.0, which was the first with bit 10. Members of 0.10.0 require each one.
     pub const CURRENT: MemberAbilities = MemberAbilities(0b101_0111_0011);
 
     /// It has no S3 bucket, whatever its role. This bit depends on its configuration, not on its program.

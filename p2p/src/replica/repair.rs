@@ -197,12 +197,12 @@ impl<L: LogStore> Replica<L> {
 const COMPARE_FIRST: Duration = Duration::from_secs(60);
 
 /// Interval between full comparisons, and minimum interval between refolds.
-const COMPARE_EVERY: Duration = Duration::from_secs(3600);
+const COMPARE_EVERY: Duration = Duration::from_hours(1);
 
 /// How long a peer that is wrong may take to find out: its own comparisons are hourly too.
-const REPAIR_GRACE: Duration = Duration::from_secs(2 * 3600);
+const REPAIR_GRACE: Duration = Duration::from_hours(2);
 
-const VERIFY_EVERY: Duration = Duration::from_secs(24 * 3600);
+const VERIFY_EVERY: Duration = Duration::from_hours(24);
 
 /// Segments verified per step (a few milliseconds), and the pause between steps.
 const SEGMENTS_PER_STEP: usize = 64;

@@ -4,7 +4,6 @@
 //! `libp2p-yamux` has no setting for that limit, so this module adapts the `yamux` crate itself.
 
 use std::collections::VecDeque;
-use std::convert::Infallible;
 use std::future::{Ready, ready};
 use std::iter;
 use std::pin::Pin;
@@ -59,8 +58,8 @@ impl UpgradeInfo for YamuxUpgrade {
 
 impl<C: AsyncRead + AsyncWrite + Unpin> InboundConnectionUpgrade<C> for YamuxUpgrade {
     type Output = YamuxMuxer<C>;
-    type Error = Infallible;
-    type Future = Ready<Result<YamuxMuxer<C>, Infallible>>;
+    type Error = !;
+    type Future = Ready<Result<YamuxMuxer<C>, !>>;
 
     fn upgrade_inbound(self, socket: C, _: Self::Info) -> Self::Future {
         ready(Ok(self.new_muxer(socket, Mode::Server)))
@@ -69,8 +68,8 @@ impl<C: AsyncRead + AsyncWrite + Unpin> InboundConnectionUpgrade<C> for YamuxUpg
 
 impl<C: AsyncRead + AsyncWrite + Unpin> OutboundConnectionUpgrade<C> for YamuxUpgrade {
     type Output = YamuxMuxer<C>;
-    type Error = Infallible;
-    type Future = Ready<Result<YamuxMuxer<C>, Infallible>>;
+    type Error = !;
+    type Future = Ready<Result<YamuxMuxer<C>, !>>;
 
     fn upgrade_outbound(self, socket: C, _: Self::Info) -> Self::Future {
         ready(Ok(self.new_muxer(socket, Mode::Client)))

@@ -265,7 +265,7 @@ impl<L, R> EitherLeftType for Either<L, R> {
 const OPENING_MAX: usize = 8;
 const CIRCUITS_MAX: usize = 4096;
 /// This stands for no time limit: reservations and circuits end with their connections.
-const YEAR: Duration = Duration::from_secs(365 * 24 * 3600);
+const YEAR: Duration = Duration::from_hours(365 * 24);
 /// Burst size and refill interval for one node's requests, which include those for offline members.
 const REQUEST_BURST: NonZeroU32 = NonZeroU32::new(4096).expect("not zero");
 const REQUEST_EVERY: Duration = Duration::from_millis(100);

@@ -24,7 +24,7 @@ impl Default for StoreOptions {
         Self {
             pack_len_target: 32 << 20,
             size_cap: None,
-            upload_grace: Duration::from_secs(24 * 3600),
+            upload_grace: Duration::from_hours(24),
             nar_size_max: 128 << 30,
             threads: std::thread::available_parallelism().map_or(2, usize::from),
             compact_below: 0.5,

@@ -281,4 +281,4 @@ impl BuildSimulation {
 }
 
 const STEP: Duration = Duration::from_millis(10);
-const TIME_MAX: Duration = Duration::from_secs(600);
+const TIME_MAX: Duration = Duration::from_mins(10);

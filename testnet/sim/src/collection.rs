@@ -434,7 +434,7 @@ impl CollectionSimulation {
             self.partition = (0..side)
                 .map(|_| self.random.below(count) as usize)
                 .collect();
-            let span = self.random_duration(Duration::from_secs(10), Duration::from_secs(300));
+            let span = self.random_duration(Duration::from_secs(10), Duration::from_mins(5));
             self.events.after(span, CollectionEvent::Heal);
         }
         if setting.sleeps && self.members[who].state == MemberPowerState::Up {
@@ -533,13 +533,13 @@ impl CollectionSimulation {
 
 const MEMBERS_MAX: usize = 12;
 /// Length of the fault phase, excluding an outage.
-const FAULT_PHASE: Duration = Duration::from_secs(30 * 60);
+const FAULT_PHASE: Duration = Duration::from_mins(30);
 /// Upper bound on the time to finish all work.
-const SETTLING: Duration = Duration::from_secs(4 * 24 * 60 * 60);
+const SETTLING: Duration = Duration::from_hours(4 * 24);
 /// Log exchange interval after the fault phase.
-const EXCHANGE_EVERY: Duration = Duration::from_secs(10 * 60);
+const EXCHANGE_EVERY: Duration = Duration::from_mins(10);
 const ACT_EVERY: Duration = Duration::from_secs(15);
 const FAULT_EVERY: Duration = Duration::from_secs(45);
-const SLEEP_LEAST: Duration = Duration::from_secs(120);
+const SLEEP_LEAST: Duration = Duration::from_mins(2);
 /// Collection interval during the fault phase.
 const COLLECT_EVERY: Duration = Duration::from_secs(40);

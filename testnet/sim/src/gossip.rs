@@ -60,4 +60,4 @@ impl GossipState {
 }
 
 const HISTORY: Duration = Duration::from_secs(10);
-pub(crate) const SEEN_FOR: Duration = Duration::from_secs(120);
+pub(crate) const SEEN_FOR: Duration = Duration::from_mins(2);

@@ -207,7 +207,7 @@ fn copy(
 }
 
 fn wait_up_to_two_hours(what: &str, mut condition: impl FnMut() -> bool) {
-    eventually(what, Duration::from_secs(2 * 3600), || {
+    eventually(what, Duration::from_hours(2), || {
         sleep(Duration::from_millis(200));
         condition().then_some(())
     });

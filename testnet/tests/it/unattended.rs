@@ -415,7 +415,7 @@ fn a_watcher_reports_liveness_and_backlog() {
         &metrics,
     ]);
     let wait = |what: &str, is_expected: &dyn Fn([u64; 3]) -> bool| {
-        eventually(what, Duration::from_secs(120), || {
+        eventually(what, Duration::from_mins(2), || {
             let text = fs::read_to_string(&file).ok()?;
             let gauge = |name: &str| {
                 let series = format!("attic_node_watcher_{name}{{cache=\"main\"}} ");

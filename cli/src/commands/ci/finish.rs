@@ -256,7 +256,7 @@ const FORCED_LEAVE: LeaveRequest = LeaveRequest {
     force: true,
     hand_over_only: false,
 };
-const MEMBER_WAIT_MAX: Duration = Duration::from_secs(300);
+const MEMBER_WAIT_MAX: Duration = Duration::from_mins(5);
 /// How long a node without builds waits for a member to which it can announce its departure.
 const DEPARTURE_WAIT_MAX: Duration = Duration::from_secs(5);
 const LEAVE_TIMEOUT_MIN: Duration = Duration::from_secs(30);

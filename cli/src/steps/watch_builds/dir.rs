@@ -118,7 +118,7 @@ fn is_named_by_a_process(dir: &Path) -> Option<bool> {
 /// The full path of a socket has at most 103 bytes on macOS.
 const SOCKET_DIR_LEN_MAX: usize = 80;
 /// How long a directory is kept on a system that does not show the environments of processes.
-const UNKNOWN_KEPT: Duration = Duration::from_secs(30 * 24 * 60 * 60);
+const UNKNOWN_KEPT: Duration = Duration::from_hours(30 * 24);
 
 #[cfg(all(test, target_os = "linux"))]
 mod tests {

@@ -270,7 +270,6 @@ fn has_all_outputs(direct: &DirectInputs, derivation: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use std::convert::Infallible;
     use std::path::PathBuf;
 
     use attic_store::{StoreDir, StorePathHash};
@@ -285,7 +284,7 @@ mod tests {
     }
 
     impl NixStoreReader for FakeStore {
-        type Error = Infallible;
+        type Error = !;
 
         fn store_dir(&self) -> StoreDir {
             StoreDir::default()
@@ -303,11 +302,11 @@ mod tests {
             PathBuf::new()
         }
 
-        fn referrers(&self, _: &BTreeSet<StorePath>) -> Result<BTreeSet<StorePath>, Infallible> {
+        fn referrers(&self, _: &BTreeSet<StorePath>) -> Result<BTreeSet<StorePath>, !> {
             Ok(BTreeSet::new())
         }
 
-        fn closure(&self, _: &BTreeSet<StorePath>) -> Result<Vec<ValidPath>, Infallible> {
+        fn closure(&self, _: &BTreeSet<StorePath>) -> Result<Vec<ValidPath>, !> {
             Ok(self.valid.values().cloned().collect())
         }
     }

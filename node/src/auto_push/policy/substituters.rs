@@ -236,7 +236,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a refusal or a silence is remembered.
 const RETRY_AFTER: Duration = Duration::from_secs(30);
 /// A path that was once public is no secret afterwards, so this only limits the memory.
-const SERVED_TTL: Duration = Duration::from_secs(7 * 86_400);
+const SERVED_TTL: Duration = Duration::from_hours(7 * 24);
 const ANSWERS_MAX: usize = 1 << 16;
 
 #[cfg(test)]

@@ -137,7 +137,7 @@ fn age_of(file: &Path) -> Option<Duration> {
 /// How often an `exec` tells the node that it still runs.
 pub const RENEW_EVERY: Duration = Duration::from_secs(2);
 /// A reservation lasts a day longer than a path stays in a queue.
-const RESERVATION_TTL: Duration = Duration::from_secs(8 * 86_400);
+const RESERVATION_TTL: Duration = Duration::from_hours(8 * 24);
 /// An `exec` that is silent for this long has ended.
 const RUNNING_TTL: Duration = RENEW_EVERY.saturating_mul(3);
 /// The limit on reservations and running commands together. Any user of the machine can have the node add them.

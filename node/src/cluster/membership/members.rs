@@ -784,7 +784,7 @@ mod tests {
             let terms = InviteTerms {
                 role: Role::Member,
                 scopes: attic_p2p::membership::scopes::Scopes::read_all(),
-                not_after: now().plus(Duration::from_secs(3600)),
+                not_after: now().plus(Duration::from_hours(1)),
             };
             let ticket = members.issue_ticket(terms, Some(uses), Vec::new()).unwrap();
             ticket.key().id()

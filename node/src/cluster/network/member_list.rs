@@ -1,6 +1,5 @@
 //! Derives the list of members from the directory, and passes it to the network, which decides from it whom to dial.
 
-use std::convert::Infallible;
 use std::env;
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,13 +36,13 @@ impl MemberListUpdater {
 }
 
 impl Worker for MemberListUpdater {
-    type Error = Infallible;
+    type Error = !;
 
     fn name(&self) -> &'static str {
         "follower of members"
     }
 
-    async fn step(&mut self) -> Result<Duration, Infallible> {
+    async fn step(&mut self) -> Result<Duration, !> {
         let ClusterContext { view, network, .. } = self.context.clone();
         let book = Arc::clone(&self.book);
         let list = blocking(move || {

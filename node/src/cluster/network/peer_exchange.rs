@@ -9,7 +9,6 @@
 //! from a peer on this host. A false address costs a failed handshake, but causes no ban, since addresses go stale.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
 use attic_p2p::Multiaddr;
@@ -53,13 +52,13 @@ impl PeerExchange {
 }
 
 impl Worker for PeerExchange {
-    type Error = Infallible;
+    type Error = !;
 
     fn name(&self) -> &'static str {
         "exchange of peers"
     }
 
-    async fn step(&mut self) -> Result<Duration, Infallible> {
+    async fn step(&mut self) -> Result<Duration, !> {
         if std::mem::take(&mut self.has_changed) {
             self.rounds = 0;
             sleep(DEBOUNCE).await;

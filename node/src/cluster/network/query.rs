@@ -390,7 +390,7 @@ mod tests {
         assert_eq!(PeerQuery::decode(&query.encode()), Some(query));
     }
 
-    /// Bytes that members of 0.9.0 send and understand.
+    /// Bytes that members of 0.10.0 send and understand.
     #[test]
     fn golden_queries_and_replies() {
         let cache = CacheId::from_bytes([1; 16]);

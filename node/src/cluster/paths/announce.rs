@@ -459,5 +459,5 @@ impl PathAnnouncer {
 
 /// A peer requests the records that gossip has lost within this time.
 const SPREAD_TIME_MAX: Duration = Duration::from_secs(30);
-const RENEWED_CLOSURE_TTL: Duration = Duration::from_secs(10 * 60);
+const RENEWED_CLOSURE_TTL: Duration = Duration::from_mins(10);
 const RENEWED_CLOSURES_MAX: usize = 64 << 10;

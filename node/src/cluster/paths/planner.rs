@@ -371,5 +371,5 @@ fn paths_to_announce(actions: &DeferredActions) -> Vec<StorePathHash> {
         .collect()
 }
 
-const EXPECTED_TTL: Duration = Duration::from_secs(10 * 60);
+const EXPECTED_TTL: Duration = Duration::from_mins(10);
 const EXPECTED_MAX: usize = 16_384;

@@ -1,7 +1,5 @@
 //! Finds the paths of which this node has the only copy, or that no server has.
 
-use std::convert::Infallible;
-
 use attic_p2p::copies::{CacheMembers, RemoteCopyStatus};
 use attic_store::{PathInfo, StorePathHash};
 
@@ -106,7 +104,7 @@ impl SoleCopyFinder<'_> {
 
     /// Returns the sorted closure of `roots`, as far as the cache knows their references.
     pub(crate) fn closure(&self, roots: &[StorePathHash]) -> Vec<StorePathHash> {
-        let find = |hash: &StorePathHash| Ok::<_, Infallible>(self.known_info(hash));
+        let find = |hash: &StorePathHash| Ok::<_, !>(self.known_info(hash));
         let Ok(reached) = closure(roots.iter().copied(), find);
         reached.into_iter().collect()
     }

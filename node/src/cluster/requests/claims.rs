@@ -3,7 +3,6 @@
 //! A [`ClaimReport`] lists all claims of its sender. A claim is first proposed. Members reply with their own reports,
 //! and one that claims the same build is an objection.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -127,13 +126,13 @@ impl BuildClaimSender {
 }
 
 impl Worker for BuildClaimSender {
-    type Error = Infallible;
+    type Error = !;
 
     fn name(&self) -> &'static str {
         "exchange of builds"
     }
 
-    async fn step(&mut self) -> Result<Duration, Infallible> {
+    async fn step(&mut self) -> Result<Duration, !> {
         let exchange = &self.exchange;
         let Some(cache) = exchange.read(|claims, _| claims.cache()) else {
             return Ok(UNTIL_WOKEN);

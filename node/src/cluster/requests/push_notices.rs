@@ -205,8 +205,8 @@ impl OwnPushes {
     }
 }
 
-const WATCH_TTL: Duration = Duration::from_secs(600);
-/// This counts from the request. It is below the default `mesh.deadline`, for which 0.9.0 waits for any watcher.
+const WATCH_TTL: Duration = Duration::from_mins(10);
+/// This counts from the request.
 const NEAR_WATCH_TTL: Duration = Duration::from_millis(100);
 /// A notice is renewed after half of this time. The other half gives gossip time to deliver the record.
 const NOTICE_TTL: Duration = Duration::from_secs(20);

@@ -63,7 +63,7 @@ pub(crate) fn is_push_off(record: &Path, conf: &Path, queue: &Path) -> bool {
 /// Whether the script `hook` calls `ours`, or fills `queue` in another way. `None` if this user cannot read it.
 pub fn hook_fills_queue(hook: &str, ours: &str, queue: &Path) -> Option<bool> {
     let commands = |file: &str| {
-        let text = String::from_utf8_lossy(&fs::read(file).ok()?).into_owned();
+        let text = String::from_utf8_lossy_owned(fs::read(file).ok()?);
         let lines = text
             .lines()
             .filter(|line| !line.trim_start().starts_with('#'));

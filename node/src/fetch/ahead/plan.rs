@@ -180,8 +180,8 @@ const AHEAD_AT_FIRST: u64 = 16 << 20;
 const AHEAD_PER_BYTE: u64 = 4;
 const AHEAD_MAX: u64 = 1 << 30;
 /// A path expires after these times. A started one expires sooner, because it takes disk space and counts as ahead.
-const QUEUED_MAX: Duration = Duration::from_secs(2 * 3600);
-const STARTED_MAX: Duration = Duration::from_secs(20 * 60);
+const QUEUED_MAX: Duration = Duration::from_hours(2);
+const STARTED_MAX: Duration = Duration::from_mins(20);
 
 #[cfg(test)]
 mod tests {

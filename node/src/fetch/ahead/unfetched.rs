@@ -44,7 +44,7 @@ impl UnfetchedPaths {
     }
 }
 
-const REMEMBERED_FOR: Duration = Duration::from_secs(2 * 3600);
+const REMEMBERED_FOR: Duration = Duration::from_hours(2);
 /// This is about as many paths as the node can plan to prefetch for all clients together. They take 5 MiB.
 const PATHS_MAX: usize = 16 << 10;
 

@@ -63,7 +63,7 @@ pub(super) const REPORT_AFTER: Duration = Duration::from_secs(3);
 /// A narinfo request is held for less than [`OUTAGE_MAX`] in all, however many sources fail one after the other.
 pub(super) const NARINFO_HOLD_MAX: Duration = OUTAGE_MAX.saturating_sub(RETRY_EVERY);
 /// The longest wait for a NAR on a busy node. It is below the five minutes after which Nix gives a request up.
-pub(super) const NAR_HOLD_MAX: Duration = Duration::from_secs(240);
+pub(super) const NAR_HOLD_MAX: Duration = Duration::from_mins(4);
 
 /// Waits until a download has had a few seconds, and its source is out of reach or `is_overdue`. Other sources are then
 /// worth a try.

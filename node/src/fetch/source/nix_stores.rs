@@ -15,7 +15,6 @@
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 use std::time::{Duration, Instant};
@@ -408,13 +407,13 @@ impl NixStoreSource {
 pub(crate) struct MemberStoreWatcher(pub(crate) Arc<NixStoreSource>);
 
 impl Worker for MemberStoreWatcher {
-    type Error = Infallible;
+    type Error = !;
 
     fn name(&self) -> &'static str {
         "watcher of members' Nix stores"
     }
 
-    async fn step(&mut self) -> Result<Duration, Infallible> {
+    async fn step(&mut self) -> Result<Duration, !> {
         let stores = &self.0;
         let is_needed = |_: &NodeId, member: &mut Arc<MemberStore>| !member.is_forgettable();
         stores.members.lock().retain(is_needed);
@@ -529,5 +528,5 @@ const SYNC_DEADLINE_MIN: Duration = Duration::from_secs(1);
 const LINGER: Duration = Duration::from_secs(2);
 /// After the network has returned, the members on it are connected again within this time.
 const RECONNECT_MAX: Duration = Duration::from_secs(3);
-const OFFERED_FOR: Duration = Duration::from_secs(3600);
+const OFFERED_FOR: Duration = Duration::from_hours(1);
 const OFFERED_MAX: usize = 16_384;

@@ -264,6 +264,6 @@ fn is_in_cluster(path: &RemotePath) -> bool {
 }
 
 /// This is the default of Nix's `narinfo-cache-positive-ttl`.
-const SERVED_FOR: Duration = Duration::from_secs(30 * 24 * 3600);
+const SERVED_FOR: Duration = Duration::from_hours(30 * 24);
 /// Each entry of `served` weighs 1. Beyond this number the oldest are forgotten, and their NARs need a holder again.
 const SERVED_MAX: usize = 16 << 10;

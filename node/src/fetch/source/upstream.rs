@@ -11,7 +11,6 @@
 //! most `pull-through.downloads-max` NARs are read at once ([`permits`]), with [`failover`] between upstreams. Narinfos
 //! offer the uncompressed NAR, because the hash of the node's own zstd file is unknown until the NAR is stored.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -81,13 +80,13 @@ impl PathSource for UpstreamSource {
 pub(crate) struct UpstreamPriorityFetcher(Arc<NarinfoLookups>);
 
 impl Worker for UpstreamPriorityFetcher {
-    type Error = Infallible;
+    type Error = !;
 
     fn name(&self) -> &'static str {
         "fetcher of the upstreams' priorities"
     }
 
-    async fn step(&mut self) -> Result<Duration, Infallible> {
+    async fn step(&mut self) -> Result<Duration, !> {
         let fetch = fetch_priorities(&self.0.upstreams);
         let pause = self.0.stop.run_until_cancelled(fetch).await;
         Ok(pause.unwrap_or(UNTIL_WOKEN))

@@ -212,4 +212,4 @@ const WAITING_MAX: usize = 200_000;
 const JOURNAL_WAIT_MAX: Duration = Duration::from_secs(3);
 /// The rate is measured over this many batches, and over this time at most.
 const BATCHES_MAX: usize = 8;
-const RATE_SPAN: Duration = Duration::from_secs(600);
+const RATE_SPAN: Duration = Duration::from_mins(10);

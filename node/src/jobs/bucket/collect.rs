@@ -2,7 +2,6 @@
 //! It learns from the journals which packs each path needs.
 
 use std::collections::{BTreeSet, HashSet};
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -210,13 +209,13 @@ impl PeriodicCollector {
 }
 
 impl Worker for PeriodicCollector {
-    type Error = Infallible;
+    type Error = !;
 
     fn name(&self) -> &'static str {
         "bucket collector"
     }
 
-    async fn step(&mut self) -> Result<Duration, Infallible> {
+    async fn step(&mut self) -> Result<Duration, !> {
         let collector = &self.collector;
         let context = &collector.context;
         if !context.is_keeper() {

@@ -11,7 +11,6 @@
 //! each new entry takes one more. It lists all packs every hour, with one request for 1,000. A keeper may do so more
 //! often, within 288 requests a day, and each time counts another 1,000 entries of its own journal.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -161,13 +160,13 @@ impl BucketIndexer {
 }
 
 impl Worker for BucketIndexer {
-    type Error = Infallible;
+    type Error = !;
 
     fn name(&self) -> &'static str {
         "bucket indexer"
     }
 
-    async fn step(&mut self) -> Result<Duration, Infallible> {
+    async fn step(&mut self) -> Result<Duration, !> {
         if let Some(pause) = self.deferral() {
             return Ok(pause);
         }
@@ -243,11 +242,11 @@ const BACKOFF: Backoff = Backoff {
     max: Duration::from_secs(5),
 };
 /// The longest pause between refreshes. An announcement or an index miss ends it early.
-const REFRESH_EVERY: Duration = Duration::from_secs(5 * 60);
+const REFRESH_EVERY: Duration = Duration::from_mins(5);
 /// The journals are polled at this interval while log updates arrive only through the bucket. A keeper journals every
 /// 30 s, so an update takes under two minutes.
 const POLL_EVERY: Duration = Duration::from_secs(60);
 const COUNT_LOST_EVERY: Duration = Duration::from_secs(2);
 const REFRESH_PAUSE: Duration = Duration::from_millis(300);
 /// The longest interval between two listings of all packs.
-const LIST_EVERY: Duration = Duration::from_secs(60 * 60);
+const LIST_EVERY: Duration = Duration::from_hours(1);

@@ -95,4 +95,4 @@ pub(super) async fn download(source: &Arc<ClusterPathFetcher>, record: Arc<PathR
 const RUNNING_MAX: usize = 8;
 /// The maximum number of running and waiting downloads. Further paths stay in the backlog.
 const TASKS_MAX: usize = 10_000;
-const DOWNLOAD_TIMEOUT: Duration = Duration::from_secs(30 * 60);
+const DOWNLOAD_TIMEOUT: Duration = Duration::from_mins(30);

@@ -237,10 +237,10 @@ async fn repair_damage(bucket: &Arc<SharedBucket>, collector: &Arc<BucketCollect
 const SCHEDULE_FILE: &str = "bucket/scrubbed";
 /// The pause after an inconclusive read of a pack, or an incomplete search of the journals.
 const READ_AGAIN_AFTER: Duration = Duration::from_secs(10);
-const PAUSE_AFTER_FAILURE: Duration = Duration::from_secs(5 * 60);
+const PAUSE_AFTER_FAILURE: Duration = Duration::from_mins(5);
 const REPORT_AGAIN_AFTER: Duration = Duration::from_secs(5);
 const PAUSE_MIN: Duration = Duration::from_secs(1);
-const PAUSE_MAX: Duration = Duration::from_secs(10 * 60);
+const PAUSE_MAX: Duration = Duration::from_mins(10);
 
 #[cfg(test)]
 mod tests {

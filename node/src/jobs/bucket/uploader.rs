@@ -19,7 +19,6 @@
 //! the upload did succeed, a listing finds it and indexes its chunks.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -96,13 +95,13 @@ impl WriteBehindWorker {
 }
 
 impl Worker for WriteBehindWorker {
-    type Error = Infallible;
+    type Error = !;
 
     fn name(&self) -> &'static str {
         "bucket writer"
     }
 
-    async fn step(&mut self) -> Result<Duration, Infallible> {
+    async fn step(&mut self) -> Result<Duration, !> {
         let uploader = &self.uploader;
         let backlog = &uploader.backlog;
         if self.has_ended {
@@ -533,6 +532,6 @@ const CONDEMNATIONS_LEN_MAX: u64 = 64 << 20;
 const TAKEOVER_DELAY: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval between full scans of the directory.
-const SCAN_EVERY: Duration = Duration::from_secs(10 * 60);
+const SCAN_EVERY: Duration = Duration::from_mins(10);
 /// The interval at which records that cause no upload, such as removals and pins, are journaled.
 const JOURNAL_EVERY: Duration = Duration::from_secs(30);

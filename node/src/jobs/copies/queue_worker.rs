@@ -249,5 +249,5 @@ const TRANSFER_RETRY: Backoff = Backoff {
 /// This is for costly attempts, which query every connected member or make one check its copy in vain.
 const SLOW_RETRY: Backoff = Backoff {
     first: Duration::from_secs(1),
-    max: Duration::from_secs(10 * 60),
+    max: Duration::from_mins(10),
 };

@@ -134,7 +134,7 @@ const HURRIED_FOR: Duration = Duration::from_secs(60);
 /// The backoff between repairs that achieve nothing.
 const RETRY: Backoff = Backoff {
     first: Duration::from_secs(4),
-    max: Duration::from_secs(5 * 60),
+    max: Duration::from_mins(5),
 };
 /// Counts run this often even without events, since the copies of a long-absent member expire without any event.
 const COUNT_INTERVAL: Duration = Duration::from_secs(20);

@@ -245,5 +245,5 @@ pub(crate) const POLL_INTERVAL: Duration = Duration::from_secs(30);
 const REMOVAL_WAIT_MAX: Duration = Duration::from_secs(5);
 const ABOVE_CAP_BACKOFF: Backoff = Backoff {
     first: Duration::from_secs(2),
-    max: Duration::from_secs(10 * 60),
+    max: Duration::from_mins(10),
 };

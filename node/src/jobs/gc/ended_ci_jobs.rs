@@ -149,4 +149,4 @@ fn republish(member: &Member, repeats: RecordsToRepeat) -> Result<PendingCommit,
 }
 
 /// How long a job's log stays after its certificate has expired.
-const LOG_RETENTION: Duration = Duration::from_secs(2 * 24 * 60 * 60);
+const LOG_RETENTION: Duration = Duration::from_hours(2 * 24);

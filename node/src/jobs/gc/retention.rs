@@ -305,7 +305,7 @@ const NEW_PERIOD: &str =
 const UNREADABLE_LOG: &str = "a log cannot be read, so the references between paths are unknown";
 
 const SECOND: Duration = Duration::from_secs(1);
-const DAY: Duration = Duration::from_secs(24 * 60 * 60);
+const DAY: Duration = Duration::from_hours(24);
 
 #[cfg(test)]
 mod tests;

@@ -216,5 +216,5 @@ fn log_retired(cache: &Cache, keys: &[PublicKey]) {
     }
 }
 
-const JUMP_DISTRUSTED_FOR: Duration = Duration::from_secs(60 * 60);
+const JUMP_DISTRUSTED_FOR: Duration = Duration::from_hours(1);
 const CATCH_UP_MAX: Duration = Duration::from_secs(10);

@@ -3,7 +3,6 @@
 //! half that size, so that the contacts are known by then. Until then only the name is published, so that a restored
 //! machine can tell which members to revoke.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use attic_p2p::record::{MemberContact, Record};
@@ -32,13 +31,13 @@ impl ContactAnnouncer {
 }
 
 impl Worker for ContactAnnouncer {
-    type Error = Infallible;
+    type Error = !;
 
     fn name(&self) -> &'static str {
         "announcer of addresses"
     }
 
-    async fn step(&mut self) -> Result<Duration, Infallible> {
+    async fn step(&mut self) -> Result<Duration, !> {
         let context = self.context.clone();
         let has_written = self.context.log.blocking(move |log| {
             let Some(record) = due_contact(&context) else {

@@ -2,7 +2,6 @@
 //! tells the network which members to spare as relays: those that are paused or have a limited upload rate.
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -35,13 +34,13 @@ impl PauseAnnouncer {
 }
 
 impl Worker for PauseAnnouncer {
-    type Error = Infallible;
+    type Error = !;
 
     fn name(&self) -> &'static str {
         "announcer of pauses"
     }
 
-    async fn step(&mut self) -> Result<Duration, Infallible> {
+    async fn step(&mut self) -> Result<Duration, !> {
         let is_paused = self.member.context.local.nix_store.switch.is_paused();
         if is_paused != self.was_paused {
             // The new presence record is compared with the last one in the log, so queued records are awaited.
@@ -77,13 +76,13 @@ impl RelayAvoidanceUpdater {
 }
 
 impl Worker for RelayAvoidanceUpdater {
-    type Error = Infallible;
+    type Error = !;
 
     fn name(&self) -> &'static str {
         "follower of pauses"
     }
 
-    async fn step(&mut self) -> Result<Duration, Infallible> {
+    async fn step(&mut self) -> Result<Duration, !> {
         let view = self.context.view.clone();
         let spared = blocking(move || spared_relays(&view.directory())).await;
         if spared != self.spared {

@@ -2,7 +2,6 @@
 //!
 //! A node that dials an administrator is renewed in the handshake, but one that stays connected has to send a request.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -37,13 +36,13 @@ impl CertificateRenewer {
 }
 
 impl Worker for CertificateRenewer {
-    type Error = Infallible;
+    type Error = !;
 
     fn name(&self) -> &'static str {
         "certificate renewer"
     }
 
-    async fn step(&mut self) -> Result<Duration, Infallible> {
+    async fn step(&mut self) -> Result<Duration, !> {
         if std::mem::take(&mut self.is_renewed) {
             let introduce = |member: &Member| member.records.introduce();
             self.member.blocking(introduce).await;
@@ -102,7 +101,7 @@ async fn request_renewal(context: &ClusterContext, certificate: Bytes) -> bool {
     false
 }
 
-const CHECK_PAUSE_MAX: Duration = Duration::from_secs(3600);
+const CHECK_PAUSE_MAX: Duration = Duration::from_hours(1);
 const CHECK_PAUSE_MIN: Duration = Duration::from_secs(1);
 /// A failed renewal is retried after this time, or when a new peer connects.
 const RETRY_AFTER: Duration = Duration::from_secs(60);

@@ -279,7 +279,7 @@ fn refuse_ended(services: &Services, key: &PublicKey) -> Result<(), CacheError> 
 pub(crate) async fn retire_key(
     services: &Arc<Services>,
     name: &CacheName,
-    KeyRetire { key, .. }: KeyRetire,
+    KeyRetire { key }: KeyRetire,
 ) -> Result<Arc<Cache>, Failure> {
     let cache = find_cache(services, name)?;
     let is_named = |old: &PublicKey| old.name() == key.trim() || old.to_string() == key.trim();

@@ -15,9 +15,9 @@ use attic_p2p::membership::scopes::{CachePattern, Scopes};
 use attic_p2p::record::Record;
 use tokio::time::{Instant, timeout};
 
+use crate::api::ErrorKind;
 use crate::api::admins::{MemberRightsChange, MemberRightsReply};
 use crate::api::failure::Failure;
-use crate::api::{ErrorKind, FIRST_CACHE};
 use crate::cluster::context::ClusterContext;
 use crate::cluster::log_writer::HasLogWriter;
 use crate::directory::events::ClusterEvent;
@@ -65,7 +65,6 @@ pub(crate) async fn set_rights(
             keyless::check_owns_nothing(&cluster.context, member.node)?;
         }
     }
-    let scopes = scopes.with_public_names(public_names(&cluster.context));
     let keys_to_rotate = if was_keyless {
         Vec::new()
     } else {
@@ -202,15 +201,6 @@ pub(crate) fn parse_scopes(read: &[String], write: &[String]) -> Result<Scopes, 
     };
     let parse = |texts: &[String]| texts.iter().map(pattern).collect::<Result<Vec<_>, _>>();
     Scopes::new(parse(read)?, parse(write)?).map_err(Failure::bad_request)
-}
-
-/// The original names of the cluster's public caches, with the first cache first.
-pub(crate) fn public_names(context: &ClusterContext) -> Vec<CachePattern> {
-    let mut caches = context.local.caches.shared();
-    caches.retain(|cache| cache.settings.public);
-    caches.sort_by_key(|cache| cache.original_name().as_str() != FIRST_CACHE);
-    let names = caches.iter().map(|cache| cache.original_name().as_str());
-    names.filter_map(|name| name.parse().ok()).collect()
 }
 
 /// The patterns that match no cache of the cluster, and so may be misspelt.

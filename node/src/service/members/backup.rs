@@ -142,4 +142,4 @@ fn admin_with_backup(rights: MemberRights) -> MemberRights {
 }
 
 /// The lifetime is long, so that members whose clocks are ahead accept the ticket too.
-const TICKET_LIFETIME: Duration = Duration::from_secs(24 * 3600);
+const TICKET_LIFETIME: Duration = Duration::from_hours(24);

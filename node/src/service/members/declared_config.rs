@@ -1,6 +1,5 @@
 //! Applies what the configuration declares: a cluster to join, and caches to create or update. It destroys nothing.
 
-use std::convert::Infallible;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,13 +26,13 @@ use crate::sys::worker::{UNTIL_WOKEN, Worker};
 pub(crate) struct ConfigApplier(pub(crate) Arc<Services>);
 
 impl Worker for ConfigApplier {
-    type Error = Infallible;
+    type Error = !;
 
     fn name(&self) -> &'static str {
         "configuration"
     }
 
-    async fn step(&mut self) -> Result<Duration, Infallible> {
+    async fn step(&mut self) -> Result<Duration, !> {
         Ok(if self.apply().await {
             UNTIL_WOKEN
         } else {

@@ -166,7 +166,7 @@ const PEER_WAIT_MAX: Duration = Duration::from_secs(10);
 /// Without peers, this is long enough to notice a lost connection and to dial again.
 const STALL_TIMEOUT_ALONE: Duration = Duration::from_secs(30);
 /// This is longer, because a connected member may be busy with many nodes that join at once.
-const STALL_TIMEOUT_CONNECTED: Duration = Duration::from_secs(180);
+const STALL_TIMEOUT_CONNECTED: Duration = Duration::from_mins(3);
 const RETRY_AFTER: Duration = Duration::from_secs(5);
 const POLL_PAUSE_MAX: Duration = Duration::from_millis(500);
 const POLL_PAUSE_MIN: Duration = Duration::from_millis(5);

@@ -25,7 +25,7 @@ use crate::cluster::network::addresses::{
 use crate::cluster::network::query::SecretText;
 use crate::cluster::network::request::RedeemTicket;
 use crate::service::errors::ticket_failure;
-use crate::service::members::admins::{parse_scopes, public_names, require_admin, wait_until};
+use crate::service::members::admins::{parse_scopes, require_admin, wait_until};
 use crate::service::members::first_sync;
 use crate::service::members::membership::found_cluster;
 use crate::service::{Services, keyless};
@@ -59,7 +59,7 @@ pub(crate) async fn invite(
 
     let terms = InviteTerms {
         role: request.role,
-        scopes: scopes.with_public_names(public_names(&cluster.context)),
+        scopes,
         not_after: now().plus(Duration::from_secs(request.expires_seconds).min(TICKET_AGE_MAX)),
     };
     wait_for_addresses(&cluster.context, services.local.config.cluster.listen).await;
@@ -195,6 +195,6 @@ fn public_address(services: &Services, context: &ClusterContext) -> Option<Multi
 }
 
 /// Ten years: a longer lifetime is a mistake.
-const TICKET_AGE_MAX: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
+const TICKET_AGE_MAX: Duration = Duration::from_hours(10 * 365 * 24);
 const ADDRESS_TRIES: u32 = 50;
 const ADDRESS_PAUSE: Duration = Duration::from_millis(20);

@@ -1,7 +1,6 @@
 //! A worker that ends idle push sessions. When the store is short of space, it uses the shorter idle limit for
 //! abandoned sessions.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -14,13 +13,13 @@ use crate::sys::worker::Worker;
 pub(crate) struct SessionReaper(pub(crate) Arc<Services>);
 
 impl Worker for SessionReaper {
-    type Error = Infallible;
+    type Error = !;
 
     fn name(&self) -> &'static str {
         "session reaper"
     }
 
-    async fn step(&mut self) -> Result<Duration, Infallible> {
+    async fn step(&mut self) -> Result<Duration, !> {
         let local = &self.0.local;
         let sessions = &self.0.sessions;
         let expired = if local.store.bytes_above(CapThreshold::ShortOfSpace) > 0 {

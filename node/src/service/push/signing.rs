@@ -456,7 +456,7 @@ fn build_record(
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Base time limit for signing one request's paths. The transfer time at [`RATE_MIN`] is added.
-const TIME_MIN: Duration = Duration::from_secs(300);
+const TIME_MIN: Duration = Duration::from_mins(5);
 /// The most signers that are tried for a path, one after the other.
 const SIGNERS_MAX: usize = 3;
 /// The most paths whose signatures are requested at a time.

@@ -175,7 +175,7 @@ impl AvoidedBuild {
 }
 
 /// Nix abandons a silent download after five minutes and then retries, so entries must last longer than that.
-const TTL: Duration = Duration::from_secs(10 * 60);
+const TTL: Duration = Duration::from_mins(10);
 const LEN_MAX: usize = 4096;
 
 #[cfg(test)]

@@ -59,4 +59,4 @@ impl PeerReportSlot {
 /// Reports are listed for this long, so that one that came too late for one listing serves the next.
 const AGE_MAX: Duration = Duration::from_secs(15);
 /// Longer than the usual intervals between two scrapes of the metrics.
-const KEPT_FOR: Duration = Duration::from_secs(10 * 60);
+const KEPT_FOR: Duration = Duration::from_mins(10);

@@ -120,4 +120,4 @@ pub(crate) const BUCKET_TIMEOUT: Duration = Duration::from_secs(2);
 const CLOCK_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long results are reused: briefly for `Current` or a bucket that is down, and long for other `Recent` requests.
 const AGE_SHORT: Duration = Duration::from_secs(5);
-const AGE_LONG: Duration = Duration::from_secs(120);
+const AGE_LONG: Duration = Duration::from_mins(2);

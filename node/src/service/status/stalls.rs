@@ -2,7 +2,6 @@
 //! have vanished from nix.conf, and logs that are not written or fetched.
 
 use std::cell::LazyCell;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -293,13 +292,13 @@ fn stalled_logs(services: &Services) -> Vec<Problem> {
 pub(crate) struct LogStallWatcher(pub(crate) Arc<Services>);
 
 impl Worker for LogStallWatcher {
-    type Error = Infallible;
+    type Error = !;
 
     fn name(&self) -> &'static str {
         "log watcher"
     }
 
-    async fn step(&mut self) -> Result<Duration, Infallible> {
+    async fn step(&mut self) -> Result<Duration, !> {
         let waits = match self.0.cluster.get() {
             Some(cluster) => blocking(move || log_waits(&cluster.context)).await,
             None => Vec::new(),

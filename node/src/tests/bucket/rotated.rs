@@ -140,7 +140,7 @@ async fn paths_that_only_the_bucket_has_outlast_their_key() {
         .member
         .post("/caches/main/key/rotate", json!({}))
         .await;
-    let retire = json!({ "key": old.name(), "force": false });
+    let retire = json!({ "key": old.name() });
     keeper.member.post("/caches/main/key/retire", retire).await;
 
     let new = keeper.member.cache("main").public_key().unwrap();

@@ -35,7 +35,7 @@ impl NeighbourTable {
 
 /// Bounds the table, because any host of the network can invent addresses.
 const ADDRESSES_MAX: usize = 8192;
-const TTL_MAX: Duration = Duration::from_secs(3600);
+const TTL_MAX: Duration = Duration::from_hours(1);
 
 #[cfg(test)]
 mod tests {

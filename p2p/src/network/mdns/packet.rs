@@ -141,7 +141,7 @@ mod tests {
     use super::*;
     use crate::identity::Identity;
 
-    const TTL: Duration = Duration::from_secs(120);
+    const TTL: Duration = Duration::from_mins(2);
     const SERVICE: &[u8] = b"\x04_p2p\x04_udp\x05local\0";
 
     fn node() -> NodeId {

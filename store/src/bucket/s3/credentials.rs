@@ -1,7 +1,6 @@
 //! The access key of a bucket, which is read again when it expires or the server refuses it.
 
 use std::collections::VecDeque;
-use std::convert::Infallible;
 use std::error::Error;
 use std::fmt;
 use std::sync::Arc;
@@ -52,7 +51,7 @@ impl S3Credentials {
     /// A fixed key. Surrounding white space is ignored.
     pub fn new(key_id: &str, secret: &str) -> Self {
         let key = (key_id.to_owned(), secret.to_owned());
-        Self::read_with(move || Ok::<_, Infallible>(key.clone()))
+        Self::read_with(move || Ok::<_, !>(key.clone()))
     }
 
     /// The key whose id and secret `read` returns. It runs on the caller's thread.

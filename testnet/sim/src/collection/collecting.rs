@@ -35,7 +35,7 @@ impl CollectionSimulation {
         let is_over = keeper.collecting.is_none();
         self.members[who].keeper = Some(keeper);
         let pause = match (is_over, self.is_quiet) {
-            (true, true) => Duration::from_secs(3 * 60 * 60),
+            (true, true) => Duration::from_hours(3),
             (true, false) => self.random_duration(Duration::from_secs(1), 2 * COLLECT_EVERY),
             (false, _) => self.request_time(),
         };

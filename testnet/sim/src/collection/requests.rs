@@ -52,6 +52,6 @@ impl CollectionSimulation {
 }
 
 /// Start of the outage, late enough that there is data to lose.
-const OUT_AFTER: Duration = Duration::from_secs(600);
+const OUT_AFTER: Duration = Duration::from_mins(10);
 /// Maximum delay before an unanswered request takes effect.
-const LATE_MAX: Duration = Duration::from_secs(600);
+const LATE_MAX: Duration = Duration::from_mins(10);

@@ -112,13 +112,13 @@ pub const SETTINGS: [FaultProfile; 16] = [
     },
     FaultProfile {
         name: "clocks-five-minutes-off",
-        skew: Duration::from_secs(5 * 60),
+        skew: Duration::from_mins(5),
         partitions: true,
         ..CALM
     },
     FaultProfile {
         name: "clocks-a-day-off",
-        skew: Duration::from_secs(24 * 60 * 60),
+        skew: Duration::from_hours(24),
         crashes: 0.005,
         ..CALM
     },
@@ -152,7 +152,7 @@ pub const SETTINGS: [FaultProfile; 16] = [
     },
     FaultProfile {
         name: "an-hour-without-the-bucket",
-        outage: Duration::from_secs(60 * 60),
+        outage: Duration::from_hours(1),
         crashes: 0.005,
         grace: Duration::from_secs(10),
         ..CALM
@@ -182,7 +182,7 @@ pub const SETTINGS: [FaultProfile; 16] = [
         sleeps: true,
         deaths: true,
         losses: true,
-        skew: Duration::from_secs(5 * 60),
+        skew: Duration::from_mins(5),
         crashes: 0.01,
         lost: 0.03,
         refused: 0.02,

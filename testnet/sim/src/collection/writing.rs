@@ -29,7 +29,7 @@ impl CollectionSimulation {
         let is_idle = keeper.writing.is_none();
         self.members[who].keeper = Some(keeper);
         let pause = match (is_idle, self.is_quiet) {
-            (true, true) => Duration::from_secs(20 * 60),
+            (true, true) => Duration::from_mins(20),
             (true, false) => self.random_duration(Duration::from_secs(1), Duration::from_secs(6)),
             (false, _) => self.request_time(),
         };

@@ -78,4 +78,4 @@ impl SimulatedMember {
 }
 
 /// About half of a busy time.
-const PERIOD: Duration = Duration::from_secs(4 * 60);
+const PERIOD: Duration = Duration::from_mins(4);

@@ -286,4 +286,4 @@ const STEP: Duration = Duration::from_secs(5);
 const ROUNDS_MAX: usize = 20;
 
 /// The time that passes between the rounds of a quiet time.
-const QUIET_STEP: Duration = Duration::from_secs(5 * 60);
+const QUIET_STEP: Duration = Duration::from_mins(5);

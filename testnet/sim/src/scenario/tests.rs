@@ -52,7 +52,7 @@ fn units_are_parsed() {
     let span = |text: &str| text.parse::<TimeSpan>().map(|span| span.0);
     assert_eq!(span("200us"), Ok(Duration::from_micros(200)));
     assert_eq!(span("1.5s"), Ok(Duration::from_millis(1500)));
-    assert_eq!(span("10min"), Ok(Duration::from_secs(600)));
+    assert_eq!(span("10min"), Ok(Duration::from_mins(10)));
     assert_eq!("64KiB".parse(), Ok(ByteSize(65_536)));
     assert_eq!("1Gbit/s".parse(), Ok(ByteRate(125_000_000)));
     for text in ["", "5", "ms", "-1s", "1 parsec"] {

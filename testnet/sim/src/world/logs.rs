@@ -356,8 +356,8 @@ fn has_any_record(log: &dyn LogStore, hash: StorePathHash) -> bool {
 }
 
 /// A real node's ban times for misbehaving and revoked members.
-const BANNED_FOR: Duration = Duration::from_secs(600);
-const REVOKED_FOR: Duration = Duration::from_secs(3600);
+const BANNED_FOR: Duration = Duration::from_mins(10);
+const REVOKED_FOR: Duration = Duration::from_hours(1);
 /// Limit on peer requests awaiting the replica, which answers each immediately.
 pub(crate) const REQUESTS_PENDING_MAX: usize = 64;
 /// Tags in one record.

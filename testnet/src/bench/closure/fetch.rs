@@ -115,7 +115,7 @@ fn until_idle(nodes: &[TestNode]) {
             .map(|node| cpu::of_process(node.pid()))
             .sum::<f64>()
     };
-    program::eventually("the nodes to become idle", Duration::from_secs(600), || {
+    program::eventually("the nodes to become idle", Duration::from_mins(10), || {
         let before = used();
         thread::sleep(Duration::from_millis(1500));
         let is_idle = used() - before < 0.05;

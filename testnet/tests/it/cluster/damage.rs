@@ -99,7 +99,7 @@ fn bit_rot_that_is_older_than_the_last_start_costs_no_path() {
 }
 
 /// Timeout for gossip and sync to converge.
-const EQUAL_MAX: Duration = Duration::from_secs(180);
+const EQUAL_MAX: Duration = Duration::from_mins(3);
 
 /// Damaged NARs are refetched from the cluster; verification fails while any remain.
 #[test]

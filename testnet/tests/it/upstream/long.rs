@@ -133,7 +133,7 @@ fn a_slow_upstream_fetch_is_not_repeated() {
     let cluster = ProcessCluster::on_loopback(3, &config).join_all();
     download_from_all(&cluster, &path, || {
         // A node that gives up on the fetcher would do so after 20 s.
-        eventually("half a minute's bytes", Duration::from_secs(120), || {
+        eventually("half a minute's bytes", Duration::from_mins(2), || {
             let nars = proxy.requests("/nar/");
             let passed: u64 = nars.iter().map(|exchange| exchange.response_bytes).sum();
             (passed > 30 * PER_SECOND).then_some(())

@@ -149,4 +149,4 @@ impl ContactState {
 
 /// This is less than `rm` waits for a member that is cut off.
 const UPLOAD_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-const UPLOAD_CHECK_ALL_INTERVAL: Duration = Duration::from_secs(10 * 60);
+const UPLOAD_CHECK_ALL_INTERVAL: Duration = Duration::from_mins(10);

@@ -260,7 +260,7 @@ pub(crate) fn touch_interval(period: Duration) -> Duration {
     (period / 8).clamp(HOUR, 24 * HOUR).min(period / 2)
 }
 
-pub(crate) const HOUR: Duration = Duration::from_secs(60 * 60);
+pub(crate) const HOUR: Duration = Duration::from_hours(1);
 const PATH_SET_TTL: Duration = Duration::from_secs(5);
 const EXPIRED_PER_RECORD: usize = 64;
 const TOUCHED_PER_RECORD: usize = 512;

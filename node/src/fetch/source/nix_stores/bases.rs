@@ -107,6 +107,6 @@ impl DeltaBaseFinder {
 }
 
 /// A package may be updated rarely, so the memory is bounded by the two counts below rather than by time.
-const REMEMBERED_FOR: Duration = Duration::from_secs(365 * 24 * 3600);
+const REMEMBERED_FOR: Duration = Duration::from_hours(365 * 24);
 const FAMILIES_MAX: usize = 8 << 10;
 const FAMILY_LEN_MAX: usize = 3;

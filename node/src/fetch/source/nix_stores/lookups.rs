@@ -211,4 +211,4 @@ const LONG_ROUND_TRIP: Duration = Duration::from_millis(20);
 const GATHER_MAX: Duration = Duration::from_millis(100);
 const READ_TIME_MAX: Duration = Duration::from_secs(17);
 /// This is well below the five minutes after which Nix gives a request up.
-const WAIT_MAX: Duration = Duration::from_secs(120);
+const WAIT_MAX: Duration = Duration::from_mins(2);

@@ -194,7 +194,7 @@ const LAST_MISSED_MAX: usize = 32;
 /// Limits the bytes of all filters of one member. This is enough for about seven million paths.
 const FILTERS_LEN_MAX: u32 = 8 << 20;
 const SETS_MAX: usize = 64;
-const FORGOTTEN_AFTER: Duration = Duration::from_secs(600);
+const FORGOTTEN_AFTER: Duration = Duration::from_mins(10);
 
 #[cfg(test)]
 mod tests {

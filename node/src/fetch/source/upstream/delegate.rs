@@ -192,5 +192,5 @@ const DELEGATES_MAX: usize = 2;
 /// Limits a complete transfer. This is shorter than the time that clients wait for the first byte.
 const TRANSFER_TIME_MAX: Duration = Duration::from_secs(150);
 const RECORD_WAIT_MAX: Duration = Duration::from_secs(2);
-const SKIPPED_FOR: Duration = Duration::from_secs(300);
+const SKIPPED_FOR: Duration = Duration::from_mins(5);
 const SKIPPED_MAX: usize = 4096;

@@ -489,14 +489,14 @@ const HEAD_START_DIVISOR: u32 = 4;
 const LOOKUPS_MAX: usize = 1024;
 /// Limits a lookup for a NAR request. This exceeds the default timeout of an upstream.
 const NAR_LOOKUP_MAX: Duration = Duration::from_secs(20);
-const HITS_TTL: Duration = Duration::from_secs(600);
-const NARS_TTL: Duration = Duration::from_secs(24 * 3600);
+const HITS_TTL: Duration = Duration::from_mins(10);
+const NARS_TTL: Duration = Duration::from_hours(24);
 /// These limit the number of cached hits and their approximate bytes.
 const HITS_MAX: usize = 16 << 10;
 const HITS_BYTES_MAX: usize = 32 << 20;
 const MISSES_MAX: usize = 64 << 10;
 /// An upstream is skipped for a wrong or missing NAR for the negative TTL, but at most for this long.
-const SKIPPED_FOR_MAX: Duration = Duration::from_secs(600);
+const SKIPPED_FOR_MAX: Duration = Duration::from_mins(10);
 const SKIPPED_MAX: usize = 4096;
 
 #[cfg(test)]

@@ -64,7 +64,7 @@ impl DownloadPermits {
 const WINDOW_LEN: u64 = 8 << 20;
 const MEMORY_MAX_MIB: usize = 64;
 /// This is half of the time after which a download without bytes fails.
-const MEMORY_WAIT_MAX: Duration = Duration::from_secs(120);
+const MEMORY_WAIT_MAX: Duration = Duration::from_mins(2);
 
 #[cfg(test)]
 mod tests {

@@ -309,5 +309,5 @@ pub(super) async fn fetch_priorities(upstreams: &[UpstreamServer]) -> Duration {
 const PRIORITY_UNKNOWN: i32 = 40;
 /// This is about the time for which Nix itself retries.
 const RETRY_TIME_MAX: Duration = Duration::from_secs(5);
-const PRIORITIES_EVERY: Duration = Duration::from_secs(24 * 3600);
+const PRIORITIES_EVERY: Duration = Duration::from_hours(24);
 const PRIORITIES_AGAIN: Duration = Duration::from_secs(60);

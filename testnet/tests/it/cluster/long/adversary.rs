@@ -413,7 +413,7 @@ fn latencies(cluster: &ProcessCluster, path: &str) -> (f64, f64) {
 }
 
 /// Timeout for 2 MiB of records to spread on a busy machine.
-const CHATTER_MAX: Duration = Duration::from_secs(120);
+const CHATTER_MAX: Duration = Duration::from_mins(2);
 /// Maximum number of paths to read before every liar is caught.
 const ROUNDS_MAX: usize = 12;
 /// Message count that indicates a flood: more than an honest node of three sends, yet reachable on

@@ -295,6 +295,6 @@ fn the_addresses_of_former_members_are_forgotten() {
 /// The seven pauses between them have 1, 2, 4 and then 6 seconds, and jitter can halve each.
 const EIGHT_ATTEMPTS_MIN: Duration = Duration::from_secs(14);
 /// Two pings that are not answered, 20 seconds apart, and a try or two to connect.
-const NOTICED_MAX: Duration = Duration::from_secs(180);
+const NOTICED_MAX: Duration = Duration::from_mins(3);
 /// A few names of protocols and an error.
 const HANDSHAKE_MAX: usize = 256;

@@ -266,4 +266,4 @@ fn wait_for_no_faults(what: &str, mut find_faults: impl FnMut() -> Vec<String>) 
     });
 }
 
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(180);
+const SETTLE_TIMEOUT: Duration = Duration::from_mins(3);

@@ -29,7 +29,7 @@ fn team(size: usize) -> (S3Server, ProcessCluster) {
 
 #[track_caller]
 fn within_two_minutes(what: &str, mut condition: impl FnMut() -> bool) {
-    eventually(what, Duration::from_secs(120), || condition().then_some(()));
+    eventually(what, Duration::from_mins(2), || condition().then_some(()));
 }
 
 fn has_problem(node: &TestNode, title: &str) -> bool {
