@@ -21,6 +21,7 @@ use std::time::{Duration, Instant};
 use crate::cache_name::CacheName;
 use crate::cap_thresholds::EvictionThresholds;
 use crate::collect::live::LiveRecordKey;
+use crate::dropped::DropCause;
 use crate::error::{Result, StoreError};
 use crate::guard::{CachePathList, EvictDecision, EvictionGuard};
 use crate::hash::NarHash;
@@ -370,9 +371,10 @@ impl StoreInner {
         // The evictions are saved first, so that a later upload that refers to one of these paths is refused.
         let now = now();
         for (cache, hashes) in &by_cache {
-            self.evicted.record(cache, hashes.iter().copied(), now);
+            self.dropped
+                .record(cache, hashes.iter().copied(), DropCause::Evicted, now);
         }
-        self.evicted.save(&self.dir);
+        self.dropped.save(&self.dir);
         let mut count = 0;
         for (cache, hashes) in by_cache {
             count += hashes.len() as u64;

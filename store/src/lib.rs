@@ -104,9 +104,9 @@ mod text_form;
 #[cfg(feature = "backends")]
 mod collect;
 #[cfg(feature = "backends")]
-mod error;
+mod dropped;
 #[cfg(feature = "backends")]
-mod evicted;
+mod error;
 #[cfg(feature = "backends")]
 mod guard; // Lets the caller protect paths from eviction.
 #[cfg(feature = "backends")]

@@ -10,8 +10,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use crate::atomic_file::{self, DEFAULT_MODE};
+use crate::dropped::DroppedPaths;
 use crate::error::{IoContext, Result, StoreError};
-use crate::evicted::RecentEvictions;
 use crate::hash::{ChunkId, NarHash};
 use crate::lease::Lease;
 use crate::locator::{ChunkLocation, ChunkLocator};
@@ -94,7 +94,7 @@ impl Store {
             housekeeping: Mutex::default(),
             collect_progress: Mutex::default(),
             size: SizeCounters::default(),
-            evicted: RecentEvictions::load(dir),
+            dropped: DroppedPaths::load(dir),
             emergency_space,
             options,
             _lock: lock,
@@ -124,7 +124,7 @@ impl Store {
     /// Seals all idle packs and makes everything durable. The store stays usable. After an error, nothing acknowledged
     /// is lost, and the next open recovers.
     pub fn close(&self) -> Result<()> {
-        self.inner.evicted.save(&self.inner.dir);
+        self.inner.dropped.save(&self.inner.dir);
         self.inner.timeline.save();
         self.inner.flush_access_times(0)?;
         self.inner.seal_idle()?;
@@ -165,6 +165,7 @@ impl Store {
     /// for [`Store::family`], and repairs and merges the locator's files. After an error, the next step does the rest.
     pub fn maintain(&self) -> Result<bool> {
         self.inner.timeline.check();
+        self.inner.dropped.save(&self.inner.dir);
         // A flush reveals a stuck index, which the next step then reopens.
         self.inner.writable_index()?.flush()?;
         self.inner.index()?.reserve_space(0)?;

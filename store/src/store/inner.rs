@@ -7,8 +7,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use crate::cache_name::CacheName;
+use crate::dropped::DroppedPaths;
 use crate::error::Result;
-use crate::evicted::RecentEvictions;
 use crate::guard::EvictionGuard;
 use crate::hash::{ChunkId, NarHash};
 use crate::index::StoreIndex;
@@ -62,7 +62,7 @@ pub(crate) struct StoreInner {
     pub(crate) housekeeping: Mutex<()>,
     pub(crate) collect_progress: Mutex<CollectionProgress>,
     pub(crate) size: SizeCounters,
-    pub(crate) evicted: RecentEvictions,
+    pub(crate) dropped: DroppedPaths,
     pub(crate) emergency_space: EmergencySpaceFile,
     /// Keeps other processes out until the store is dropped.
     pub(super) _lock: File,

@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::cache_name::CacheName;
+use crate::dropped::DropCause;
 use crate::error::{ImportError, Result, StoreError};
 use crate::hash::NarHash;
 use crate::index::{CacheTotals, NarRow, StoreIndex};
@@ -64,7 +65,7 @@ impl Store {
         changes.extend(rows.iter().cloned().map(MetadataChange::Path));
         self.inner.commit(changes)?;
         for row in &rows {
-            self.inner.evicted.forget(&row.cache, row.info.path.hash());
+            self.inner.dropped.forget(&row.cache, row.info.path.hash());
             self.stop_withholding(&row.cache, row.info.path.hash());
         }
         Ok(())
@@ -169,7 +170,16 @@ impl Store {
         for hash in hashes {
             self.stop_withholding(cache, hash);
         }
+        let dropped = &self.inner.dropped;
+        dropped.record(cache, hashes.iter().copied(), DropCause::Removed, now());
         Ok(count)
+    }
+
+    /// Whether a path has left the cache so lately that a Nix may still count on it. An eviction of the last day does
+    /// not count, since [`Store::publish_with_references`] reports that with its cause.
+    pub fn was_dropped(&self, cache: &CacheName, hash: &StorePathHash) -> bool {
+        let dropped = &self.inner.dropped;
+        dropped.contains(cache, hash, now()) && !dropped.was_just_evicted(cache, hash, now())
     }
 
     /// Commits removals. If the disk is full, a placeholder file is deleted to provide the space for that.
@@ -211,7 +221,7 @@ impl Store {
 
     pub fn purge_cache(&self, cache: &CacheName) -> Result<()> {
         self.commit_removals(&[MetadataChange::PurgeCache(cache.clone())])?;
-        self.inner.evicted.forget_cache(cache);
+        self.inner.dropped.forget_cache(cache);
         self.inner.withheld.write().remove(cache);
         Ok(())
     }
@@ -467,7 +477,7 @@ impl StoreInner {
         for reference in &row.info.references {
             let hash = reference.hash();
             if hash != own
-                && self.evicted.contains(&row.cache, hash, now())
+                && self.dropped.was_just_evicted(&row.cache, hash, now())
                 && self.index()?.path(&row.cache, hash)?.is_none()
                 && !is_available_elsewhere(hash)
             {
