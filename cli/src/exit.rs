@@ -311,6 +311,7 @@ fn client_hint(error: &ClientError, shell: &ShellContext) -> Option<String> {
         ClientError::BadResponse(..) => VERSION_HINT,
         ClientError::Setup(_)
         | ClientError::Quarantined
+        | ClientError::ReferenceDropped
         | ClientError::ConnectionLost(..)
         | ClientError::IdleTimeout { .. } => {
             return None;

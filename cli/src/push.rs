@@ -7,7 +7,7 @@
 //! node verifies every hash. To skip a chunk, the client proves that it has the bytes, or a hash alone would unlock
 //! private data. The plan opens a session on the node, which keeps uploaded chunks until their paths are committed.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::fmt::Debug;
 use std::num::NonZeroUsize;
 use std::path::PathBuf;
@@ -100,7 +100,7 @@ pub struct PlanOptions {
     pub(crate) skip_removed: bool,
 }
 
-/// Why a push cannot begin. Nothing has been sent.
+/// Why a push cannot begin or go on.
 #[derive(Debug, Error)]
 pub enum PushError {
     #[error("find the inputs of the builds")]
@@ -114,6 +114,9 @@ pub enum PushError {
         theirs: String,
         ours: StoreDir,
     },
+    /// A new plan sends that path, and those that need it. It has the paths that have failed for good, with reasons.
+    #[error("the cache has dropped a path that this push needs: push again")]
+    PlanOutdated(Vec<(StorePath, String)>),
     #[error("node cuts chunks by rule {0}, which this program does not know")]
     Chunker(u32),
     #[error(
@@ -355,6 +358,7 @@ impl PlannedPush {
         observer: Arc<dyn PushObserver>,
     ) -> Result<Vec<(StorePath, String)>, PushError> {
         let mut paths = Vec::new();
+        let mut cached = Vec::new();
         let mut failed_earlier = self.failed_earlier;
         for PlannedPushPath { path, decision } in self.paths {
             match decision {
@@ -362,11 +366,14 @@ impl PlannedPush {
                 SendDecision::TooLarge { .. } | SendDecision::OverSizeCap { .. } => {
                     failed_earlier.insert(path.info.path);
                 }
-                // An `untold` path has too many references to be announced to the cluster, so only this node serves it.
-                SendDecision::Cached if self.reply.untold.contains(path.info.path.hash()) => {
-                    observer.event(&PushEvent::Unannounced(&path.info.path));
+                SendDecision::Cached => {
+                    // An `untold` path has too many references to be announced to the cluster, so only this node serves it.
+                    if self.reply.untold.contains(path.info.path.hash()) {
+                        observer.event(&PushEvent::Unannounced(&path.info.path));
+                    }
+                    cached.push(path);
                 }
-                SendDecision::Cached | SendDecision::Upstream { .. } => {}
+                SendDecision::Upstream { .. } => {}
             }
         }
         // The node opens no session if it has all paths.
@@ -379,7 +386,13 @@ impl PlannedPush {
         }
         let first = UploadSession::new(grant, 0)?;
         let client = self.client.with_retries(RetryPolicy::PERSISTENT);
-        let plan = plan_request(&self.cache, paths.iter().map(Arc::as_ref));
+        let references: HashSet<_> = paths
+            .iter()
+            .flat_map(|path| &path.info.references)
+            .collect();
+        cached.retain(|path| references.contains(&path.info.path));
+        let plan = plan_request(&self.cache, paths.iter().map(Arc::as_ref).chain(&cached));
+        let cached = cached.iter().map(|path| *path.info.path.hash()).collect();
         let jobs = options.jobs.get().min(JOBS_MAX);
         let batches = batch::into_batches(&paths.iter().map(|path| &path.info).collect::<Vec<_>>());
         let encoder = if client.is_node_local() {
@@ -391,7 +404,13 @@ impl PlannedPush {
             .compress_threads
             .or_else(|| available_parallelism().ok());
         let upload = Arc::new(BatchUploader {
-            sessions: RenewableSession::new(client.clone(), plan, self.reply.quarantined, first),
+            sessions: RenewableSession::new(
+                client.clone(),
+                plan,
+                cached,
+                self.reply.quarantined,
+                first,
+            ),
             meter: ProgressMeter::new(paths.iter().map(|path| path.info.nar_size).collect()),
             client,
             paths,
@@ -407,6 +426,9 @@ impl PlannedPush {
             state: PushState::with_failed(failed_earlier),
         });
         let failed = upload.run(jobs, &self.cache, options.logs.as_ref()).await;
+        if upload.state.needs_new_plan() {
+            return Err(PushError::PlanOutdated(failed));
+        }
         // After a failure, let the session expire so it keeps the uploaded chunks for a retry. On a
         // full node they would only waste space.
         if failed.is_empty() || upload.state.is_node_full() {

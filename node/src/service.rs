@@ -39,6 +39,7 @@ use crate::jobs::context::JobContext;
 use crate::local_node::LocalNode;
 use crate::metrics::Metrics;
 use crate::service::cluster::Cluster;
+use crate::service::state::attic_plans::AtticPlans;
 use crate::service::state::fetches::RecentFetches;
 use crate::service::state::gc_preview::GcPreviewRunner;
 use crate::service::state::health_reports::PeerHealthReports;
@@ -86,6 +87,7 @@ pub(crate) struct Services {
     pub(crate) gc_preview: Arc<GcPreviewRunner>,
     pub(crate) upstream_downloads: Arc<UpstreamCopyQueue>,
     pub(crate) sessions: PushSessionTable,
+    attic_plans: AtticPlans,
     pub(crate) authenticator: Authenticator,
     pub(crate) tokens: TokenStore,
     pub(crate) oidc_providers: OidcProviders,
@@ -144,6 +146,7 @@ impl Services {
             probes: HealthProbes::default(),
             log_stalls: Mutex::default(),
             sessions: PushSessionTable::new(config.push.sessions_max, config.push.session_idle),
+            attic_plans: AtticPlans::default(),
             authenticator,
             tokens,
             oidc_providers: OidcProviders::new(&config.oidc, config.proxies()),

@@ -41,7 +41,8 @@ use crate::membership::revocation::{Revocation, RevocationSubject};
 use crate::membership::rights::MemberRights;
 use crate::membership::time::UnixTime;
 use crate::record::{
-    CacheConfig, CacheRight, KeyGrant, NarTag, PathTag, Pin, RemovalReason, SealedRecord,
+    CacheConfig, CacheRight, KeyGrant, NarTag, PathTag, Pin, RemovalMarks, RemovalReason,
+    SealedRecord,
 };
 use crate::segment::ForkProof;
 use crate::signed::Signed;
@@ -79,6 +80,7 @@ mod query;
 mod rejection;
 mod removals; // Whether a path is still in its cache.
 mod repeats; // The records of ended CI jobs that an administrator must repeat.
+pub mod returns; // Which removed paths come back.
 mod scans;
 mod signature_notes;
 mod sorted_set;
@@ -429,6 +431,8 @@ struct Tombstone {
     /// In seconds since 1970.
     at: u32,
     reason: RemovalReason,
+    /// The digest leaves them out, as members of 0.10.0 do not read them.
+    marks: RemovalMarks,
 }
 
 /// Indexes the newest note of `author` for a path.

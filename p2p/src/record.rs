@@ -184,12 +184,26 @@ pub struct TombstoneRecord {
     /// [marks](crate::quarantine) of those that may be built again. On the wire they follow the other fields.
     #[serde(skip)]
     pub versions: Vec<(StorePathHash, NarTag)>,
+    /// On the wire they follow `versions`.
+    #[serde(skip)]
+    pub marks: RemovalMarks,
+}
+
+/// What the remover of a path knew about it. Removals before 0.11.0, and quarantines, have no mark.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct RemovalMarks {
+    /// No remaining path or pin needed it. If that was wrong, it [returns](crate::directory::returns::find_needed).
+    pub is_unneeded: bool,
+    /// No upstream had signed it, so Nix cannot fetch its referrers without it.
+    pub is_sole_source: bool,
 }
 
 impl TombstoneRecord {
     fn encode(&self) -> Vec<u8> {
         let mut body = to_postcard(self);
-        if !self.versions.is_empty() {
+        if self.marks != RemovalMarks::default() {
+            body.extend(to_postcard(&(&self.versions, self.marks)));
+        } else if !self.versions.is_empty() {
             body.extend(to_postcard(&self.versions));
         }
         body
@@ -198,7 +212,9 @@ impl TombstoneRecord {
     fn decode(body: &[u8]) -> Option<Self> {
         let (mut tombstones, rest): (Self, _) = postcard::take_from_bytes(body).ok()?;
         // Unreadable trailing bytes are ignored, since all releases must obey the removal.
-        tombstones.versions = read(rest).unwrap_or_default();
+        let (versions, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
+        tombstones.versions = versions;
+        tombstones.marks = read(rest).unwrap_or_default();
         Some(tombstones)
     }
 

@@ -53,6 +53,9 @@ pub enum ClientError {
     /// A path was banned from the cache after the push began. Opening a new push session would have lifted that ban.
     #[error("a path of this push was quarantined meanwhile")]
     Quarantined,
+    /// The plan for a new push session no longer finds a path that the first plan has found.
+    #[error("the cache has dropped a path that this push needs")]
+    ReferenceDropped,
     /// The response is too long, or does not match this API version.
     #[error("{0}: invalid response")]
     BadResponse(String, #[source] Option<ErrorCause>),

@@ -54,6 +54,14 @@ pub(super) async fn run(context: &Context, subcommand: PinCommand) -> Result<()>
         }
         PinCommand::List(args) => {
             let pins = client.pins(&args.cache).await?;
+            for pin in &pins {
+                if let Some(missing) = &pin.missing {
+                    ui.warn(format_args!(
+                        "the pin \"{}\" needs a path that was removed: on a machine that has or builds it, run `attic-node push {} {missing}`",
+                        pin.name, args.cache
+                    ));
+                }
+            }
             if args.json {
                 return ui.json(&pins);
             }

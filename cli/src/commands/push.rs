@@ -29,6 +29,7 @@ use crate::steps::watch_builds::ExecBuildWatcher;
 use crate::steps::watch_builds::dir::private_dir;
 use crate::unattended::run::PerRunQueues;
 
+mod replan;
 mod report;
 mod selection;
 mod unnamed;
@@ -59,13 +60,15 @@ pub(super) async fn run(context: &Context, args: PushArgs) -> Result<()> {
         args: &args,
         client,
         store,
+        closure,
+        arguments,
         unusable,
         held_back: Vec::new(),
         tally: DecisionTally::default(),
     };
     // Nix marks the paths that it has built locally as "ultimate".
-    let builds = BuildInputReporter::of(&closure, |path| path.registration.is_ultimate);
-    let plan = push.make_plan(closure, &arguments).await?;
+    let builds = BuildInputReporter::of(&push.closure, |path| path.registration.is_ultimate);
+    let plan = push.make_plan().await?;
     report::print_plan(&push)?;
     if args.dry_run {
         push.explain(plan).await
@@ -114,6 +117,8 @@ struct PushInvocation<'a> {
     args: &'a PushArgs,
     client: Client,
     store: LocalStore,
+    closure: Closure,
+    arguments: BTreeSet<StorePath>,
     unusable: UnusableArguments,
     /// The paths that must not be sent unless the user names them, with reasons. They are not in the plan.
     held_back: Vec<(StorePath, String)>,
@@ -122,14 +127,20 @@ struct PushInvocation<'a> {
 
 impl PushInvocation<'_> {
     /// Returns `None` if there are no paths.
-    async fn make_plan(
-        &mut self,
-        closure: Closure,
-        arguments: &BTreeSet<StorePath>,
-    ) -> Result<Option<PlannedPush>> {
-        if closure.paths.is_empty() {
+    async fn make_plan(&mut self) -> Result<Option<PlannedPush>> {
+        if self.closure.paths.is_empty() {
             return Ok(None);
         }
+        let plan = self.plan_closure().await?;
+        self.tally = DecisionTally::from_plan(&plan.paths);
+        let ui = &self.context.ui;
+        warn_of_disclosed(ui, &plan).await?;
+        warn_of_quarantined(ui, &plan);
+        report::warn_if_not_shared(ui, &plan, self.args);
+        Ok(Some(plan))
+    }
+
+    async fn plan_closure(&mut self) -> Result<PlannedPush> {
         let args = self.args;
         let options = PlanOptions {
             recheck: args.recheck,
@@ -137,17 +148,18 @@ impl PushInvocation<'_> {
             ..args.send.plan_options()
         };
         let send = &args.send;
-        let planned = send.plan(&self.client, &args.cache, &self.store, closure, options);
+        let planned = send.plan(
+            &self.client,
+            &args.cache,
+            &self.store,
+            self.closure.clone(),
+            options,
+        );
         let mut plan = planned
             .await
             .map_err(|error| error.for_push_to(&args.cache))?;
-        unnamed::hold_back(self, arguments, &mut plan).await?;
-        self.tally = DecisionTally::from_plan(&plan.paths);
-        let ui = &self.context.ui;
-        warn_of_disclosed(ui, &plan).await?;
-        warn_of_quarantined(ui, &plan);
-        report::warn_if_not_shared(ui, &plan, args);
-        Ok(Some(plan))
+        unnamed::hold_back(self, &mut plan).await?;
+        Ok(plan)
     }
 
     /// Prints the plan of a dry run, and closes its session on the node.
@@ -167,7 +179,7 @@ impl PushInvocation<'_> {
         Ok(())
     }
 
-    async fn send(&self, plan: Option<PlannedPush>, builds: BuildInputReporter) -> Result<()> {
+    async fn send(mut self, plan: Option<PlannedPush>, builds: BuildInputReporter) -> Result<()> {
         let ui = &self.context.ui;
         let args = self.args;
         let planned = plan.as_ref().map_or(&[][..], |plan| &plan.paths[..]);
@@ -197,7 +209,7 @@ impl PushInvocation<'_> {
                 (copied.await? && awaits_any).then(|| "safely copied.".to_owned())
             }
             Some(PushWaitCondition::Durable) => {
-                not_durable = wait::until_durable(self, awaited, deadline).await?;
+                not_durable = wait::until_durable(&self, awaited, deadline).await?;
                 (not_durable.is_empty() && awaits_any).then(|| "in the bucket.".to_owned())
             }
             None => outlook.map(|outlook| format!("{outlook}. {HOW_TO_WAIT}")),
@@ -205,7 +217,7 @@ impl PushInvocation<'_> {
         if excluded > 0 && !args.json {
             ui.note(format_args!("Excluded {}", count(excluded, "path")));
         }
-        let concluded = report::print_result(self, &failed, observer.summary());
+        let concluded = report::print_result(&self, &failed, observer.summary());
         self.print_hints(left_out);
         concluded?;
         if !args.json {
@@ -225,7 +237,7 @@ impl PushInvocation<'_> {
 
     /// Returns the failed paths with reasons.
     async fn upload(
-        &self,
+        &mut self,
         plan: Option<PlannedPush>,
         builds: BuildInputReporter,
         observer: &Arc<dyn PushObserver>,
@@ -251,8 +263,7 @@ impl PushInvocation<'_> {
         // For a private cache, the local node must remember that these paths are private.
         report_private_push(self.context, &plan).await;
         let sends_any = plan.to_send().next().is_some();
-        let options = args.send.upload_options(&self.store);
-        let mut failed = plan.push(&options, Arc::clone(observer)).await?;
+        let mut failed = replan::push_to_the_end(self, plan, observer).await?;
         // Build inputs are reported as used, so that the cache keeps compilers. A repeated push is no new build.
         if sends_any && failed.is_empty() {
             let inputs = InputGraph::default();

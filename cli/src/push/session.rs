@@ -53,8 +53,10 @@ impl UploadSession {
 #[derive(Debug)]
 pub(super) struct RenewableSession {
     client: Client,
-    /// All paths to send.
+    /// All paths to send, and `cached`.
     plan: PlanRequest,
+    /// The cached paths to which those refer.
+    cached: HashSet<StorePathHash>,
     /// The paths that were known to be quarantined when the push began.
     quarantined: HashSet<StorePathHash>,
     current: Mutex<Arc<LazySession>>,
@@ -72,6 +74,7 @@ impl RenewableSession {
     pub(super) fn new(
         client: Client,
         plan: PlanRequest,
+        cached: HashSet<StorePathHash>,
         quarantined: Vec<StorePathHash>,
         first: UploadSession,
     ) -> Self {
@@ -83,6 +86,7 @@ impl RenewableSession {
         Self {
             client,
             plan,
+            cached,
             quarantined: quarantined.into_iter().collect(),
             current: Mutex::new(Arc::new(slot)),
         }
@@ -131,6 +135,9 @@ impl RenewableSession {
             let was_known = |hash: &StorePathHash| self.quarantined.contains(hash);
             if !reply.quarantined.iter().all(was_known) {
                 return Err(ClientError::Quarantined);
+            }
+            if reply.missing.iter().any(|hash| self.cached.contains(hash)) {
+                return Err(ClientError::ReferenceDropped);
             }
             let Some(grant) = reply.session else {
                 return Ok(None);

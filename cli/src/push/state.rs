@@ -22,6 +22,7 @@ struct PushStateInner {
     failed_names: BTreeSet<StorePath>,
     stop_reason: Option<String>,
     is_node_full: bool,
+    needs_new_plan: bool,
 }
 
 impl PushState {
@@ -55,10 +56,23 @@ impl PushState {
         }
     }
 
-    pub(super) fn fail(&self, path: StorePath, reason: String) {
+    /// Returns whether the failure is final. It is not if a new plan follows, which tries the path again.
+    pub(super) fn fail(&self, path: StorePath, reason: String) -> bool {
         let mut state = self.lock();
         state.failed_names.insert(path.clone());
-        state.failed.push((path, reason));
+        if !state.needs_new_plan {
+            state.failed.push((path, reason));
+        }
+        !state.needs_new_plan
+    }
+
+    /// Call this when the cache has dropped a path that the plan has found there.
+    pub(super) fn request_new_plan(&self) {
+        self.lock().needs_new_plan = true;
+    }
+
+    pub(super) fn needs_new_plan(&self) -> bool {
+        self.lock().needs_new_plan
     }
 
     pub(super) fn first_failed(&self, paths: &BTreeSet<StorePath>) -> Option<StorePath> {

@@ -122,6 +122,9 @@ impl BatchUploader {
                     return;
                 }
                 Err(AttemptError::Client(error)) => {
+                    if let ClientError::ReferenceDropped = error {
+                        self.state.request_new_plan();
+                    }
                     match scope_of(&error) {
                         ErrorScope::Round => {}
                         ErrorScope::Batch => rounds = ROUNDS_MAX,
@@ -205,7 +208,13 @@ impl BatchUploader {
                     session.sent_chunks.mark_missing(lost);
                     todo.push(at);
                 }
-                CommitOutcome::Rejected { message } => {
+                CommitOutcome::Rejected {
+                    message,
+                    needs_new_plan,
+                } => {
+                    if needs_new_plan {
+                        self.state.request_new_plan();
+                    }
                     // On a full node, paths are committed in case all their chunks have fit. This one's have not.
                     let reason = match self.state.stop_reason() {
                         Some(no_space) if self.state.is_node_full() => no_space,
@@ -502,9 +511,10 @@ impl BatchUploader {
     fn fail(&self, at: usize, reason: &str) {
         self.meter.end(at);
         let path = &self.paths[at].info.path;
-        self.observer
-            .event(&PushEvent::Failed(&path.to_string(), reason));
-        self.state.fail(path.clone(), reason.to_owned());
+        if self.state.fail(path.clone(), reason.to_owned()) {
+            self.observer
+                .event(&PushEvent::Failed(&path.to_string(), reason));
+        }
     }
 
     async fn permit(&self) -> SemaphorePermit<'_> {

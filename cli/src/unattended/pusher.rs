@@ -275,7 +275,10 @@ impl BatchPusher {
             options.build_seconds.extend(timed);
         }
         report_private_push(&self.context, &plan).await;
-        let failed = plan.push(&options, Arc::clone(&self.observer)).await?;
+        let failed = match plan.push(&options, Arc::clone(&self.observer)).await {
+            Err(PushError::PlanOutdated(_)) => return Ok(None),
+            pushed => pushed?,
+        };
         unsent.failed.extend(failed);
         // The build inputs are reported as used, so that a compiler, for example, does not expire from the cache.
         let inputs = evaluation.gatherer.inputs;

@@ -16,6 +16,9 @@ pub struct PinView {
     /// Whether the cache's readers can get the path at `/{cache}/pins/{pin}`.
     #[serde(default)]
     pub published: bool,
+    /// A removed path of its closure, with the store's directory. Only a list of pins has it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub missing: Option<String>,
 }
 
 /// Sets a pin: the path becomes its newest revision. An omitted setting stays as it was.

@@ -278,6 +278,9 @@ pub enum CommitOutcome {
     Rejected {
         /// The reason.
         message: String,
+        /// Whether the cache has dropped a reference since the plan. A new plan lists that as missing.
+        #[serde(default, skip_serializing_if = "is_default")]
+        needs_new_plan: bool,
     },
 }
 

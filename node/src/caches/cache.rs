@@ -148,6 +148,9 @@ pub(crate) struct CachePublishLocks {
     ended: RwLock<bool>,
     /// These locks serialise reading, merging and writing one path.
     pub(crate) paths: PathLocks,
+    /// A push or a pin holds the read lock from finding the paths that it needs until it is stored. A removal holds the
+    /// write lock from counting references until it has deleted. Take it before `paths`.
+    pub(crate) references: RwLock<()>,
     /// In-flight publications counted against the quota.
     pub(crate) reservations: QuotaReservations,
 }

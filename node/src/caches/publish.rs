@@ -11,6 +11,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use attic_p2p::membership::time::UnixTime;
+use attic_p2p::record::RemovalReason;
 use attic_store::pusher::FirstPushers;
 use attic_store::record::PathRow;
 use attic_store::{NarHash, PathInfo, PublicKey, Store, StoreError, StorePathHash};
@@ -80,6 +81,7 @@ impl Publisher {
         push: Option<&PushAttribution>,
     ) -> Vec<PublishResult> {
         let hashes: Vec<_> = infos.iter().map(|info| *info.path.hash()).collect();
+        let contents = self.contents(cache);
         let mut seen = BTreeSet::new();
         let check = |info: PathInfo| {
             if !seen.insert(*info.path.hash()) {
@@ -88,6 +90,13 @@ impl Publisher {
             if matches!(arrival, PathArrival::Put | PathArrival::Pushed) {
                 let latest = self.latest(cache).ok_or(PublishError::CacheGone)?;
                 check_required(&latest, &info)?;
+            }
+            // Any reader can cause a download from an upstream, which would lift the quarantine.
+            if arrival == PathArrival::Pulled
+                && let Ok(Some(RemovalReason::Quarantine)) = contents.removal(info.path.hash())
+            {
+                let (path, cache) = (info.path, cache.name.clone());
+                return Err(PublishError::Quarantined { path, cache });
             }
             let pushed_at = self.push_time(cache, info.path.hash(), arrival);
             // `push.references` are the paths that the pusher has not built, but fetched, and sends because others need

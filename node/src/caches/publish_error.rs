@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use attic_store::{CacheName, StoreError};
+use attic_store::{CacheName, StoreError, StorePath};
 use thiserror::Error;
 
 use crate::sys::file::FileError;
@@ -36,6 +36,13 @@ pub(crate) enum PublishError {
     TooManySignatures(usize),
     #[error("the cache holds this path with other contents")]
     ContentsDiffer,
+    #[error(
+        "{path} is quarantined; to bring these contents back, run `attic-node push {cache}` with this path"
+    )]
+    Quarantined { path: StorePath, cache: CacheName },
+    /// The client has skipped this reference because the cache had it.
+    #[error("the cache has dropped {0} during this push, which needs it: push again")]
+    ReferenceDropped(StorePath),
     #[error("it is listed twice")]
     Duplicate,
     #[error("no space below the quota of cache {0} on this node, {1} bytes")]

@@ -39,7 +39,7 @@ use crate::service::caches::listing::PathLister;
 use crate::service::caches::manage::{
     change_caveats, create_cache, destroy_cache, patch_cache, replace_key, tenant_mark_refusal,
 };
-use crate::service::caches::pinning::{self, pin_caveats, pin_view};
+use crate::service::caches::pinning::{self, pin_caveats};
 use crate::service::caches::{maintenance, manage, pushed_by, pushers, remove};
 use crate::service::state::probes::ProbeFreshness;
 use crate::service::status::{overview, usage};
@@ -463,13 +463,8 @@ async fn pins(
     name: Path<String>,
 ) -> ApiResult<Vec<PinView>> {
     let cache = server.cache(&name)?;
-    let may_read = server.services.may_read(&caller, &cache);
-    let mut pins = blocking(move || server.services.pins(&cache, None)).await?;
-    if caller != Caller::Admin {
-        // Others see only the pins that are published to the cache's readers.
-        pins.retain(|pin| may_read && pin.published);
-    }
-    Ok(Json(pins.into_iter().map(pin_view).collect()))
+    let pins = blocking(move || pinning::list_pins(&server.services, &caller, &cache));
+    Ok(Json(pins.await?))
 }
 
 async fn pin(

@@ -2,6 +2,7 @@
 
 pub(crate) mod attic_nars;
 pub(crate) mod browse;
+pub(crate) mod gaps;
 pub(crate) mod lifetime;
 pub(crate) mod listing;
 pub(crate) mod maintenance;

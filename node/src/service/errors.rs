@@ -86,7 +86,9 @@ impl From<PublishError> for Failure {
                 StoreError::ReferenceEvicted { .. } => Self::reference_evicted(cause),
                 _ => Self::internal(error),
             },
-            PublishError::ContentsDiffer => Self::new(ErrorKind::Conflict, error),
+            PublishError::ContentsDiffer
+            | PublishError::Quarantined { .. }
+            | PublishError::ReferenceDropped(_) => Self::new(ErrorKind::Conflict, error),
             PublishError::Quota(..) => Self::new(ErrorKind::QuotaReached, error),
             PublishError::NoKey(_) | PublishError::NotSigned(_) | PublishError::Excluded(_) => {
                 Self::new(ErrorKind::Forbidden, error)

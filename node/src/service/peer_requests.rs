@@ -82,6 +82,10 @@ pub(crate) async fn respond(
                 has_pushed || has_paths_ahead_of_gossip(services, &cluster, from),
             )
         }
+        PeerQuery::WrittenLogEnd => {
+            cluster.context.log.written().await;
+            PeerReply::WrittenLogEnd(cluster.context.view.log_end())
+        }
         query => blocking(move || respond_blocking(&cluster, from, query)).await?,
     })
 }
@@ -175,6 +179,7 @@ fn respond_blocking(cluster: &Arc<Cluster>, from: NodeId, query: PeerQuery) -> O
         | PeerQuery::Store(_)
         | PeerQuery::Sync(_)
         | PeerQuery::WatchPushes
+        | PeerQuery::WrittenLogEnd
         | PeerQuery::Health => None,
     }
 }

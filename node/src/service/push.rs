@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use attic_p2p::ids::NodeId;
 use attic_store::pusher::PathPushRecord;
-use attic_store::{ImportedNar, Lease, PathInfo, StoreError, StorePathHash};
+use attic_store::{ImportedNar, Lease, PathInfo, StoreError, StorePath, StorePathHash};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::api::failure::Failure;
@@ -24,6 +24,7 @@ use crate::metrics::Metrics;
 use crate::service::Services;
 use crate::service::push::signing::RemoteSigningJob;
 use crate::sys::clock::unix_now;
+use crate::sys::task::blocking;
 
 pub(crate) mod attic;
 pub(crate) mod blocker;
@@ -33,6 +34,7 @@ pub(crate) mod own_builds;
 pub(crate) mod plan;
 pub(crate) mod private;
 mod quarantine;
+mod references;
 mod renew;
 pub(crate) mod servers;
 pub(crate) mod session_reaper;
@@ -47,6 +49,8 @@ pub(crate) struct Push {
     services: Arc<Services>,
     caller: Caller,
     cache: Arc<Cache>,
+    /// The references that the client has not sent, because the cache had them.
+    skipped_references: BTreeSet<StorePath>,
 }
 
 /// Paths that are published or refused already, or that still need another member's signature.
@@ -68,6 +72,7 @@ impl Push {
             services: Arc::clone(services),
             caller,
             cache,
+            skipped_references: BTreeSet::new(),
         }
     }
 
@@ -132,12 +137,15 @@ impl Push {
             services,
             caller,
             cache,
+            ..
         } = self;
         let publisher = &services.local.publisher;
         let nar_sizes: Vec<u64> = infos.iter().map(|info| info.nar_size).collect();
+        let _references = cache.lifecycle.references.read();
         // This check reserves nothing, or other pushes would have to wait for this one's signer. Concurrent pushes that
         // are signed remotely may therefore exceed the quota together. Local publishing checks it again.
         let checked = publisher.check_quota(cache, &infos);
+        let checked = checked.and_then(|()| self.check_references());
         let checked = checked.and_then(|()| services.record_pusher(caller, cache, &infos));
         if let Err(error) = checked {
             let state = PublicationState::Done(vec![Err(error); infos.len()]);
@@ -171,7 +179,19 @@ impl Push {
         // A signer may take long, which must not block other pushes.
         drop(permit);
         let nar_sizes = mem::take(&mut publication.nar_sizes);
-        let results = publication.results().await;
+        let is_remote = matches!(publication.state, PublicationState::Unsigned(..));
+        let mut results = publication.results().await;
+        // No lock is held while a signer works, so a reference may have been removed meanwhile.
+        if is_remote && !self.skipped_references.is_empty() {
+            let push = self.clone();
+            let checked = blocking(move || {
+                let _references = push.cache.lifecycle.references.read();
+                push.check_references()
+            });
+            if let Err(error) = checked.await {
+                results.fill(Err(error));
+            }
+        }
         if let Some(cluster) = self.services.cluster.get() {
             cluster.member.notices.notify_watchers().await;
         }

@@ -64,8 +64,6 @@ async fn handle_queue(
                 });
             }
             ReactorEvent::LogWritable => {
-                // Any member may have seen the records from before this start.
-                member.announcer.contact.record_loss();
                 let services = Arc::clone(&services);
                 let written = member.blocking(move |member| write_due_records(&services, member));
                 written.await;
@@ -82,10 +80,6 @@ fn on_peer_down(member: &Member, node: NodeId) {
         tracing::debug!(%node, "disconnected");
     } else {
         tracing::info!(%node, "a member disconnected");
-    }
-    // A CI job does not come back, and passes no records on.
-    if !context.view.is_temporary(node) {
-        member.announcer.contact.record_loss();
     }
 }
 

@@ -1,5 +1,6 @@
 //! The state that the node's API operations keep in memory between requests.
 
+pub(crate) mod attic_plans;
 pub(crate) mod fetches; // Remembers Nix's latest fetches, so that statistics count each once.
 pub(crate) mod gc_preview;
 pub(crate) mod health_reports;

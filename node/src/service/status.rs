@@ -2,6 +2,7 @@
 
 pub(crate) mod about;
 pub(crate) mod diagnosis; // Explains why one store path is or is not served.
+mod gaps;
 mod health;
 pub(crate) mod health_reports;
 pub(crate) mod key_trust;

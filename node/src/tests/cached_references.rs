@@ -1,6 +1,7 @@
 //! Counts the records that a push writes for a closure that the cache has already.
 
 use attic_p2p::ids::{CacheId, RecordId};
+use attic_p2p::record::{MemberAbilities, MemberPresence, Record};
 use attic_store::{PathInfo, StorePath, StorePathHash};
 use hyper::Method;
 use serde_json::{Value, json};
@@ -46,6 +47,7 @@ impl PushedChain {
         let id = pusher.cache_id("main");
         let chain = Self { pusher, id, hashes };
         chain.until_logged().await;
+        chain.until_sparing_is(true).await;
         (chain, colleague)
     }
 
@@ -88,15 +90,11 @@ impl PushedChain {
             .collect()
     }
 
-    async fn lose(&self, colleague: TestMember) {
-        let colleague_id = colleague.id();
-        colleague.stop().await;
+    async fn until_sparing_is(&self, expected: bool) {
         let cluster = self.pusher.cluster();
-        let cache = self.pusher.cache("main");
-        until("the loss is noticed", || {
-            let announcer = &cluster.member.announcer;
-            !cluster.context.is_connected(&colleague_id)
-                && !announcer.has_fresh_record(&cache, &self.root())
+        let cache = self.pusher.shared(&self.id).unwrap();
+        until("the colleague's heartbeat has arrived", || {
+            cluster.member.announcer.may_spare_references(&cache) == expected
         })
         .await;
     }
@@ -116,68 +114,45 @@ impl PushedChain {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn references_get_one_new_record_after_a_writer_is_lost_and_then_no_more() {
-    let (chain, colleague) = PushedChain::start().await;
-    chain.lose(colleague).await;
-    assert_eq!(chain.push_again().await, chain.hashes);
+async fn references_get_no_new_record_whether_or_not_another_writer_is_on() {
+    let (mut chain, colleague) = PushedChain::start().await;
     assert_eq!(chain.push_again().await, [chain.root()]);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn references_get_new_records_while_a_lost_writer_may_hear_through_another_member() {
-    let (chain, colleague) = PushedChain::start().await;
-    let reader = TestMember::start().await;
-    chain.pusher.admit(&reader, "*", &[]).await;
-    chain.lose(colleague).await;
-    until("the reader is connected", || {
-        chain.pusher.cluster().context.is_connected(&reader.id())
-    })
-    .await;
-    assert_eq!(chain.push_again().await, chain.hashes);
-    assert_eq!(chain.push_again().await, chain.hashes);
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn an_upload_renews_the_references_of_a_path_that_was_pushed_without_them() {
-    let (chain, colleague) = PushedChain::start().await;
-    chain.lose(colleague).await;
-    let mut others = chain.hashes.clone();
-    let pushed_alone = others.remove(others.len() - 2);
-    let logged = chain.logged_by(chain.push(&[pushed_alone])).await;
-    assert_eq!(logged, [pushed_alone]);
-    assert_eq!(chain.logged_by(chain.upload_root()).await, others);
+    let _stopped = colleague.stop().await;
+    assert_eq!(chain.push_again().await, [chain.root()]);
+    chain.pusher = chain.pusher.restart().await;
+    assert_eq!(chain.push_again().await, [chain.root()]);
     assert_eq!(chain.logged_by(chain.upload_root()).await, [chain.root()]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn references_get_a_new_record_after_a_restart_without_the_other_writer() {
-    let (mut chain, colleague) = PushedChain::start().await;
+async fn references_get_new_records_while_a_writer_does_not_mark_its_removals() {
+    let (chain, colleague) = PushedChain::start().await;
+    let view = chain.pusher.cluster().context.view.clone();
+    let heartbeat = MemberPresence {
+        abilities: MemberAbilities::CURRENT,
+        ..view.directory().presence(colleague.id()).unwrap()
+    };
+    colleague.append(vec![Record::Presence(heartbeat)]).await;
+    chain.until_sparing_is(false).await;
     let _stopped = colleague.stop().await;
-    chain.push_again().await;
-    chain.pusher = chain.pusher.restart().await;
-    until("the log is writable", || {
-        chain.pusher.cluster().context.view.is_writable()
-    })
-    .await;
     assert_eq!(chain.push_again().await, chain.hashes);
+    assert_eq!(chain.logged_by(chain.upload_root()).await, chain.hashes);
+    assert_eq!(chain.logged_by(chain.upload_root()).await, [chain.root()]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn references_get_no_new_record_while_no_writer_is_out_of_reach() {
-    let (mut chain, colleague) = PushedChain::start().await;
-    let leave = json!({ "force": true });
-    colleague.post("/cluster/leave", leave).await;
-    until("the departure is known", || {
-        chain.pusher.cluster().context.view.is_only_member()
-    })
-    .await;
-    chain.pusher = chain.pusher.restart().await;
-    let announcer = chain.pusher.cluster().member.announcer.clone();
-    let cache = chain.pusher.cache("main");
-    announcer.contact.record_loss();
-    assert!(!announcer.has_fresh_record(&cache, &chain.root()));
-    assert_eq!(chain.push_again().await, [chain.root()]);
+async fn a_removal_on_another_member_lasts_although_a_push_has_just_finished() {
+    let (chain, colleague) = PushedChain::start().await;
+    for hash in chain.hashes.iter().rev().take(5) {
+        colleague.until_known(chain.id, hash).await;
+        chain.push(&[*hash]).await;
+        let remove = json!({ "paths": [hash], "force": false, "dry_run": false });
+        colleague.post("/caches/main/remove", remove).await;
+        until("the path is gone", || {
+            chain.pusher.row("main", hash).is_none()
+        })
+        .await;
+    }
 }
 
-/// This exceeds the size of a closure that is always announced whole.
 const CHAIN_LEN: u8 = 20;

@@ -502,8 +502,14 @@ fn queries(cache: CacheId, secret: &PrivateFixture, token: &str) -> Vec<PeerQuer
 
 /// Queries whose answers may differ. `Sync` brings the encrypted records, whose number, size, time
 /// and author security.md lists. `Clock` is the time, and `EnterCrowd` counts the neighbours that fetch paths.
-/// `WatchPushes` tells whether any path has arrived lately, as the times of the records do.
-const QUERIES_THAT_DIFFER: [&str; 4] = ["Sync", "Clock", "EnterCrowd", "WatchPushes"];
+/// `WatchPushes` and `WrittenLogEnd` tell whether any path has arrived lately, as the times of the records do.
+const QUERIES_THAT_DIFFER: [&str; 5] = [
+    "Sync",
+    "Clock",
+    "EnterCrowd",
+    "WatchPushes",
+    "WrittenLogEnd",
+];
 
 /// serde lists the variants of an enum when it meets an unknown one.
 fn variants<T: DeserializeOwned + std::fmt::Debug>() -> Vec<String> {

@@ -52,13 +52,13 @@ async fn a_refusal_reaches_a_client_that_is_still_sending() {
 fn upload_info(sample: &SamplePath) -> String {
     let info = json!({
         "cache": "main", "store_path_hash": sample.hash(), "store_path": sample.path.to_string(),
-        "references": [], "sigs": [], "nar_size": sample.nar.len(),
+        "references": sample.references, "sigs": [], "nar_size": sample.nar.len(),
         "nar_hash": sample.nar_hash().to_string(),
     });
     info.to_string()
 }
 
-async fn upload(node: &TestNode, claimed: &SamplePath, nar: &[u8]) -> TestResponse {
+pub(crate) async fn upload(node: &TestNode, claimed: &SamplePath, nar: &[u8]) -> TestResponse {
     let call = node.request(Method::PUT, "/_api/v1/upload-path").admin();
     let call = call.header("x-attic-nar-info", &upload_info(claimed));
     call.body(nar.to_vec()).send().await

@@ -6,6 +6,7 @@ mod attic_client;
 mod build_traces;
 mod copied;
 mod debug_info;
+mod dropped;
 mod harness;
 mod lifecycle;
 mod limits;

@@ -158,7 +158,7 @@ fn assert_ok(result: &CommitOutcome) {
 }
 
 fn is_rejected(outcome: &CommitOutcome, because: &str) -> bool {
-    matches!(outcome, CommitOutcome::Rejected { message } if message.contains(because))
+    matches!(outcome, CommitOutcome::Rejected { message, .. } if message.contains(because))
 }
 
 /// Only missing chunks are sent, paths are readable once the commit returns, and a repeat

@@ -31,6 +31,9 @@ pub enum PathAction {
     TakeSignatures(Box<PathInfo>),
     /// Promise the stored version and write its record again, with the time of its push.
     Announce,
+    /// Fetch the connected members' logs, and plan again. If the path is still needed then, announce its
+    /// [return](crate::directory::find_needed). Logs arrive in any order, so a referrer or a pin may only seem alive.
+    Return,
     Promise,
     /// Show in `status` that the cluster is missing the record, and that this node may not write it.
     ReportUnrecorded,
@@ -109,8 +112,15 @@ fn resolve_mismatch(
         }
         // Records are still arriving. They may include a later push, which would overrule the deletions below.
         _ if is_owed && path.sync_state == LogSyncState::CatchingUp => vec![PathAction::Wait],
-        // Neither a use nor a pin undoes the commands `rm` and `quarantine`.
-        PathMismatch::Removed => vec![PathAction::Delete(PathStatus::Removed)],
+        // Its remover had not seen the path or pin that needs it. A member that may not write keeps its copy.
+        PathMismatch::Removed { is_needed } if is_needed && stored.is_intact => {
+            vec![if path.may_write {
+                PathAction::Return
+            } else {
+                PathAction::Wait
+            }]
+        }
+        PathMismatch::Removed { .. } => vec![PathAction::Delete(PathStatus::Removed)],
         // The member that let it expire had not seen this use or pin.
         PathMismatch::Expired { is_needed } if path.may_write && is_needed => {
             vec![PathAction::Announce]

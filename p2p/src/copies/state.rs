@@ -84,7 +84,10 @@ pub enum PathMismatch {
     /// A record is on its way: this node has yet to write it to its log, or the member that sent the path has.
     AwaitsRecord,
     /// It was removed on request.
-    Removed,
+    Removed {
+        /// Whether it was removed as unneeded, and this node knows of a live path or a pin that needs it.
+        is_needed: bool,
+    },
     /// A member has let it expire.
     Expired {
         /// Whether this node knows of a pin, or of a use within the retention period.

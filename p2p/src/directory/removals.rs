@@ -9,6 +9,8 @@
 //! without a push and lists the original ones in `renews`. A record's `origin` is `Push` for a new push, `Repeat` for a
 //! renewal, and `Unstated` if an older program wrote it.
 //!
+//! A path that was removed as unneeded can [return](super::returns).
+//!
 //! A quarantine also ends the pushes that it does not name. Only a record whose author had seen the quarantine lifts
 //! it. Reasons rise in severity: `Expired`, `Removed`, `Quarantine`.
 //!
@@ -27,7 +29,8 @@ use crate::ids::{CacheId, NodeId, RecordId};
 use crate::log::{LogError, LogStore};
 use crate::membership::time::UnixTime;
 use crate::record::{
-    NarTag, OriginalPush, PathRecord, Record, RemovalReason, TombstoneRecord, VersionTag,
+    NarTag, OriginalPush, PathRecord, Record, RemovalMarks, RemovalReason, TombstoneRecord,
+    VersionTag,
 };
 
 impl Directory {
@@ -174,7 +177,7 @@ impl Directory {
 
     /// Whether the path has a quarantine that no record of this version lifts, so that a faulty build stays out even if
     /// its records have expired or left the logs. An unpublished version also needs a push later than the quarantine.
-    fn is_version_quarantined<L: LogStore>(
+    pub(super) fn is_version_quarantined<L: LogStore>(
         &self,
         log: &L,
         cache: CacheId,
@@ -336,6 +339,7 @@ impl Directory {
             at,
             paths: vec![hash],
             versions: Vec::new(),
+            marks: RemovalMarks::default(),
         }))
     }
 
@@ -497,7 +501,7 @@ impl Directory {
     }
 
     /// The latest tombstone of a path by a writer of its cache.
-    fn tombstone(&self, cache: CacheId, hash: StorePathHash) -> Option<&Tombstone> {
+    pub(super) fn tombstone(&self, cache: CacheId, hash: StorePathHash) -> Option<&Tombstone> {
         self.valid_tombstones(cache, hash)
             .max_by_key(|tombstone| (tombstone.at, tombstone.reason))
     }
@@ -545,6 +549,7 @@ impl Directory {
                 by,
                 at,
                 reason,
+                marks: tombstones.marks,
             };
             self.tombstones.insert(tombstone);
             if let Some(versions) = versions.remove(hash) {

@@ -20,11 +20,27 @@ impl Directory {
         cache: CacheId,
         paths: &BTreeSet<StorePathHash>,
     ) -> Vec<RecordId> {
+        let Some(config) = self.cache(cache) else {
+            return Vec::new();
+        };
+        self.logged_referrer_candidates(cache, paths)
+            .into_iter()
+            .filter(|(by, position)| !self.is_removed(*by, *position, &config.genesis.name))
+            .map(|(by, position)| self.dot(by, position))
+            .collect()
+    }
+
+    /// Like `referrer_candidates`, but with the removed records, and each as its author and position.
+    pub(super) fn logged_referrer_candidates(
+        &self,
+        cache: CacheId,
+        paths: &BTreeSet<StorePathHash>,
+    ) -> Vec<(u32, RecordPosition)> {
         let Some((number, config)) = self.live_cache(cache) else {
             return Vec::new();
         };
         let name = &config.genesis.name;
-        let mut dots = Vec::new();
+        let mut found = Vec::new();
         for (&by, author) in &self.authors {
             if author.derived.path_records == 0 || !self.was_ever_writer(self.nodes.name(by), name)
             {
@@ -38,11 +54,10 @@ impl Directory {
                 .candidates(paths)
                 .filter(|(record_cache, _)| *record_cache == number)
                 .map(|(_, position)| *position)
-                .chain(author.derived.parts.heads(cache))
-                .filter(|position| !self.is_removed(by, *position, name));
-            dots.extend(candidates.map(|position| self.dot(by, position)));
+                .chain(author.derived.parts.heads(cache));
+            found.extend(candidates.map(|position| (by, position)));
         }
-        dots
+        found
     }
 
     /// Removes from `paths` those that a published path outside of `ignored` refers to. Fails if a log cannot be read.

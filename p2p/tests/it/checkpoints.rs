@@ -72,6 +72,7 @@ fn a_tombstone_outlasts_checkpoints_until_its_time_is_over() {
             let dot = author.writer.next_dot();
             author.append(Record::Path(author.cluster.path(7)));
             author.append(Record::Tombstones(TombstoneRecord {
+                marks: Default::default(),
                 versions: Vec::new(),
                 cache,
                 reason: RemovalReason::Removed,

@@ -38,8 +38,8 @@ use attic_p2p::reconcile::{
 use attic_p2p::record::{
     AddedPathSignatures, Attachment, CacheConfig, CacheGenesis, CacheRight, CopyPolicy,
     DepartureRecord, KeyGrant, LogPosition, MemberAbilities, MemberContact, MemberPresence, NarTag,
-    OriginalPush, PathRecord, PathTag, Pin, PromiseRecord, Record, RelayHubReason, RemovalReason,
-    SealedRecord, SignatureNotes, TombstoneRecord, TouchRecord, VersionTag,
+    OriginalPush, PathRecord, PathTag, Pin, PromiseRecord, Record, RelayHubReason, RemovalMarks,
+    RemovalReason, SealedRecord, SignatureNotes, TombstoneRecord, TouchRecord, VersionTag,
 };
 use attic_p2p::segment::{ForkProof, Segment, SegmentId, SegmentPosition};
 use attic_p2p::signed::Signed;
@@ -485,6 +485,7 @@ fn golden_records_of_copies_and_removals() {
         })
     };
     let tombstones = TombstoneRecord {
+        marks: Default::default(),
         cache,
         reason: RemovalReason::Quarantine,
         at: NOW,
@@ -630,6 +631,29 @@ fn a_presence_with_unknown_abilities_and_policy_is_read() {
 fn a_heartbeat_has_the_abilities_that_0_9_0_requires() {
     let bits = [0, 1, 4, 5, 6, 8, 10].map(|bit: u32| 1_u64 << bit);
     assert_eq!(MemberAbilities::CURRENT, abilities(bits.iter().sum()));
+}
+
+#[test]
+fn the_marks_of_a_removal_follow_the_fields_that_older_members_read() {
+    let unmarked = TombstoneRecord {
+        cache: CacheId::from_bytes([1; 16]),
+        reason: RemovalReason::Removed,
+        at: NOW,
+        paths: vec![path_hash(1)],
+        versions: Vec::new(),
+        marks: RemovalMarks::default(),
+    };
+    let marked = Record::Tombstones(TombstoneRecord {
+        marks: RemovalMarks {
+            is_unneeded: true,
+            is_sole_source: false,
+        },
+        ..unmarked.clone()
+    });
+    let encoded = marked.encode().unwrap();
+    let older = postcard::to_vec(&unmarked).unwrap();
+    assert!(encoded.ends_with(&[&older[..], &[0, 1, 0]].concat()));
+    assert_eq!(Record::decode(&encoded).unwrap(), marked);
 }
 
 fn abilities(bits: u64) -> MemberAbilities {

@@ -39,6 +39,23 @@ fn a_path_with_a_live_record_stays() {
 }
 
 #[test]
+fn a_removed_path_that_is_needed_returns_through_a_writer() {
+    use PathCondition::{Damaged, Fetched, NeededAfterAll, Reader};
+    check(
+        Some(&PathStatus::Removed),
+        &[
+            (&[NeededAfterAll], &[&PathAction::Return]),
+            (&[NeededAfterAll, Fetched], &[&PathAction::Return]),
+            (&[NeededAfterAll, Reader], &[&PathAction::Wait]),
+            (
+                &[NeededAfterAll, Damaged],
+                &[&PathAction::Delete(PathStatus::Removed)],
+            ),
+        ],
+    );
+}
+
+#[test]
 fn a_removed_path_goes_once_the_member_has_caught_up() {
     let delete = PathAction::Delete(PathStatus::Removed);
     check(
@@ -367,6 +384,7 @@ enum PathCondition {
     Unconfirmed,
     Unused,
     Pinned,
+    NeededAfterAll,
     Doubtful,
     Full,
     Unannounced,
@@ -455,7 +473,9 @@ fn difference(status: &PathStatus, conditions: &[PathCondition]) -> PathMismatch
             PathMismatch::Rejoined { origin, is_signed }
         }
         _ if is(PathCondition::AwaitsRecord) => PathMismatch::AwaitsRecord,
-        (PathStatus::Removed, _) => PathMismatch::Removed,
+        (PathStatus::Removed, _) => PathMismatch::Removed {
+            is_needed: is(PathCondition::NeededAfterAll),
+        },
         (PathStatus::Expired, _) => PathMismatch::Expired {
             is_needed: !is(PathCondition::Unused) || is(PathCondition::Pinned),
         },

@@ -4,7 +4,7 @@
 //! code. The store and the order of steps are modelled on the node's jobs. Clocks agree.
 //!
 //! From the seed [`TROUBLES_FROM`] on, disks fill, a bucket loses objects or goes, and machines push
-//! their earlier builds unattended.
+//! their earlier builds unattended. From [`REFERENCES_FROM`] on, paths refer to each other instead.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -36,6 +36,7 @@ mod oracle;
 mod path;
 mod planning;
 mod promising;
+mod references;
 mod retention;
 mod schedule;
 
@@ -98,6 +99,12 @@ pub enum Mutant {
     TrustsDurable,
     /// A new build lifts the quarantine for all builds of its path.
     RebuildLiftsAll,
+    /// A removed path is deleted although a path or a pin needs it.
+    NothingReturns,
+    /// Every path that was removed as unneeded returns.
+    EverythingReturns,
+    /// A path returns as a new push.
+    ReturnsAsPush,
 }
 
 /// A property that every run must satisfy.
@@ -132,6 +139,10 @@ pub enum Invariant {
     NewsArrives,
     /// No member pushes a build unattended that is older than a quarantine that it has seen.
     QuarantineLasts,
+    /// After a quiet time, the cache has the closure of each pin, and of each push that no remover has seen.
+    ClosuresSurvive,
+    /// A forced removal that has seen all pushes of a path is not undone by a return.
+    ForcedRemovalsLast,
 }
 
 /// A broken invariant.
@@ -176,6 +187,7 @@ struct CopySimulation {
     paths: Vec<SimulatedPath>,
     members: Vec<SimulatedMember>,
     has_troubles: bool,
+    has_references: bool,
     /// The builds that the bucket really has.
     bucket: BTreeSet<SimulatedVersion>,
     is_bucket_gone: bool,
@@ -228,10 +240,11 @@ impl CopySimulation {
             random: TestRng::new(seed),
             now: UnixTime(EPOCH),
             members: Vec::new(),
-            has_troubles: seed >= TROUBLES_FROM,
+            has_troubles: (TROUBLES_FROM..REFERENCES_FROM).contains(&seed),
+            has_references: seed >= REFERENCES_FROM,
             bucket: BTreeSet::new(),
             is_bucket_gone: false,
-            expiring: seed.is_multiple_of(3).then_some(caches[1]),
+            expiring: (seed < REFERENCES_FROM && seed.is_multiple_of(3)).then_some(caches[1]),
             identities: 0,
             searches: Vec::new(),
             moves: 0,
@@ -313,6 +326,8 @@ fn first_config(credentials: &ClusterCredentials, keys: &SigningKeys, name: &str
 
 /// The first seed with full disks, a bucket and unattended pushes.
 pub const TROUBLES_FROM: u64 = 1000;
+/// The first seed whose paths have references.
+pub const REFERENCES_FROM: u64 = 2000;
 const MEMBERS: usize = 5;
 /// The member that owns the caches and revokes members. It always runs.
 const OWNER: usize = 0;

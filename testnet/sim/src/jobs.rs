@@ -248,6 +248,7 @@ impl AgingCluster {
             );
             if reason == RemovalReason::Removed {
                 records.push(Record::Tombstones(TombstoneRecord {
+                    marks: Default::default(),
                     versions: Vec::new(),
                     cache,
                     reason,

@@ -45,6 +45,7 @@ mod long {
     mod remove;
     mod renewal;
     mod retention;
+    mod returns;
     mod sites;
     mod sleep;
     mod slow_join;

@@ -13,11 +13,8 @@ use crate::shell::file_option;
 use crate::unattended::evaluator::PushPolicyEvaluator;
 
 /// Takes such paths out of `plan`, with all that need them.
-pub(super) async fn hold_back(
-    push: &mut PushInvocation<'_>,
-    arguments: &BTreeSet<StorePath>,
-    plan: &mut PlannedPush,
-) -> Result<()> {
+pub(super) async fn hold_back(push: &mut PushInvocation<'_>, plan: &mut PlannedPush) -> Result<()> {
+    let arguments = &push.arguments;
     if plan
         .to_send()
         .all(|path| arguments.contains(&path.info.path))

@@ -21,11 +21,18 @@ pub(crate) struct ReferrerSearch<'a> {
 
 impl<'a> ReferrerSearch<'a> {
     pub(crate) fn new(contents: &'a CacheContents<'a>, start: &StorePath) -> ReferrerSearch<'a> {
+        Self::from_hashes(contents, BTreeSet::from([*start.hash()]))
+    }
+
+    pub(crate) fn from_hashes(
+        contents: &'a CacheContents<'a>,
+        start: BTreeSet<StorePathHash>,
+    ) -> ReferrerSearch<'a> {
         ReferrerSearch {
             contents,
             deadline: None,
-            frontier: BTreeSet::from([*start.hash()]),
-            found: HashSet::from([*start.hash()]),
+            found: start.iter().copied().collect(),
+            frontier: start,
             read: HashSet::new(),
         }
     }

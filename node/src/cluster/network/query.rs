@@ -98,6 +98,8 @@ pub(crate) enum PeerQuery {
     /// Joins the queue of nearby nodes that fetch paths from the peer which a public cache has too. They share an
     /// internet line, so they take turns to test if that cache is faster. The reply is the sender's position.
     EnterCrowd,
+    /// Requests the end of the receiver's log, once that has all records that wait to be written.
+    WrittenLogEnd,
 }
 
 /// Names a NAR and its manifest, which the receiver should serve to the sender from its bucket.
@@ -175,6 +177,8 @@ pub(crate) enum PeerReply {
     WatchPushes(bool),
     Pushing,
     EnterCrowd(SpeedTestPosition),
+    /// The number of the last segment.
+    WrittenLogEnd(u64),
 }
 
 /// The paths and keys that a peer knows to belong to private caches. It covers only caches that the requester may read.
@@ -557,6 +561,7 @@ mod tests {
             (PeerQuery::WatchPushes, "1a".into()),
             (PeerQuery::Pushing, "1b".into()),
             (PeerQuery::EnterCrowd, "1c".into()),
+            (PeerQuery::WrittenLogEnd, "1d".into()),
             (from_bucket, format!("19{one}{three}{three}")),
             (in_bucket, format!("18{one}01{two}{}", &three[..16])),
             (
@@ -628,6 +633,7 @@ mod tests {
             (PeerReply::Keep(vec![KeepReply::Promised]), "130100"),
             (PeerReply::WatchPushes(true), "1801"),
             (PeerReply::Pushing, "19"),
+            (PeerReply::WrittenLogEnd(300), "1bac02"),
             (
                 PeerReply::EnterCrowd(SpeedTestPosition {
                     others: 9,

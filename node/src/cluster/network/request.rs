@@ -378,6 +378,15 @@ request! {
     receive PeerReply::EnterCrowd(position) => position;
 }
 
+/// Requests the end of a member's log, with the records of all pushes that it has acknowledged.
+#[derive(Clone)]
+pub(crate) struct ReadWrittenLogEnd;
+request! {
+    ReadWrittenLogEnd => u64, CONNECTED_ONLY;
+    send ReadWrittenLogEnd => PeerQuery::WrittenLogEnd;
+    receive PeerReply::WrittenLogEnd(seq) => seq;
+}
+
 fn decode_records(messages: Vec<Option<Bytes>>) -> Vec<PathRecord> {
     let messages = messages.into_iter().flatten();
     messages

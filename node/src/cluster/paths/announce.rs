@@ -12,7 +12,7 @@
 //! only needs can often do without a new record; see [`references`].
 //!
 //! Any announcement that is not a push is a [repeat](AnnounceCause::Repeated). It is written only if the cluster has
-//! neither the path nor a removal since its push; an expiry does not count as a removal.
+//! neither the path nor a removal since its push; an expiry does not count as a removal. [`returns`] has the exception.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -33,7 +33,6 @@ use crate::caches::SharedCache;
 use crate::caches::announce::{ANNOUNCE_BATCH_LEN, AnnounceCause};
 use crate::cluster::context::ClusterContext;
 use crate::cluster::membership::members::now;
-use crate::cluster::paths::announce::contact::{ContactLoss, WriterContact};
 use crate::cluster::paths::outbox::{Outbox, OutboxEntries};
 use crate::cluster::paths::promises::PromiseLedger;
 use crate::cluster::provenance::is_upstream;
@@ -43,11 +42,11 @@ use crate::sys::clock::is_within;
 use crate::sys::expiring_map::ExpiringSet;
 use crate::sys::log::chain;
 
-mod contact;
 pub(crate) mod paged;
 mod publishing;
 mod references;
 mod removal;
+mod returns;
 mod stored_nars;
 
 /// Writes this node's path records. Caches call it for each push, the `PathPlanner` calls it to repeat or delete paths,
@@ -68,10 +67,8 @@ pub(crate) struct PathAnnouncer {
     /// outbox so that they are not treated as removed.
     oversized: Mutex<BTreeSet<PathKey>>,
     last_announced_at: Mutex<Option<Instant>>,
-    pub(crate) contact: WriterContact,
-    /// The paths whose whole closure has had fresh records since a loss of contact. A fresh record alone does not show
-    /// that, because a client may push a path without its references.
-    pub(crate) renewed_closures: ExpiringSet<(Option<ContactLoss>, PathKey)>,
+    /// The paths whose whole closure an upload has lately renewed, so that the next upload need not walk it.
+    pub(crate) renewed_closures: ExpiringSet<PathKey>,
 }
 
 impl PathAnnouncer {
@@ -81,7 +78,6 @@ impl PathAnnouncer {
         promises: Arc<PromiseLedger>,
     ) -> Self {
         Self {
-            contact: WriterContact::new(context.clone()),
             context,
             promises,
             pending: Arc::clone(&outbox.entries),

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_p2p::ids::NodeId;
+use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::reconcile::{SyncRequest, SyncResponse, group_mask};
 use attic_store::Backoff;
 use futures::StreamExt;
@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::cluster::context::ClusterContext;
 use crate::cluster::log_writer::HasLogWriter;
-use crate::cluster::network::request::SyncLogs;
+use crate::cluster::network::request::{ReadWrittenLogEnd, SyncLogs};
 use crate::cluster::replica::member_records::MemberRecords;
 use crate::sys::clock::unix_now_millis;
 
@@ -95,24 +95,24 @@ pub(crate) async fn catch_up(context: &ClusterContext) -> bool {
     peers.iter().any(has_compared)
 }
 
-/// Returns whether a member replies, and this node has all of its log. It waits little longer than a round trip, and
-/// not at all for a member that is known to be silent.
-pub(crate) async fn has_whole_log_of(context: &ClusterContext, peer: NodeId) -> bool {
-    if !context.is_reachable(peer) {
-        return false;
-    }
-    let check = async {
-        let Some(seq) = log_end_at(context, peer, peer).await else {
-            return false;
+/// Waits until this node has the records of all pushes and pins that the connected writers of a cache have
+/// acknowledged. A writer that is silent or slow is left out.
+pub(crate) async fn await_acknowledged(context: &ClusterContext, cache: CacheId) {
+    let view = &context.view;
+    let mut writers = context.connected();
+    writers.retain(|node| view.may_write(*node, cache));
+    let waits = writers.into_iter().map(|writer| {
+        let wait = async move {
+            let Ok(seq) = context.call_unless_silent(writer, ReadWrittenLogEnd).await else {
+                return;
+            };
+            while view.is_missing(writer, seq) {
+                sleep(POLL_PAUSES.first).await;
+            }
         };
-        // The latest segments may be on their way.
-        while context.view.is_missing(peer, seq) {
-            sleep(POLL_PAUSES.first).await;
-        }
-        true
-    };
-    let limit = context.prompt_reply_limit(peer);
-    timeout(limit, check).await.unwrap_or(false)
+        timeout(context.prompt_reply_limit(writer) + WRITE_MARGIN, wait)
+    });
+    join_all(waits).await;
 }
 
 /// Lists the connected members except CI jobs, which cannot pass records on. Returns `None` if no such member exists.
@@ -205,6 +205,8 @@ const CONFIRMERS_MAX: usize = 8;
 const DEPARTURE_TIMEOUT: Duration = Duration::from_secs(3);
 /// This exceeds the three seconds for which a starting node waits for peers before it writes to its log.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(4);
+/// A record waits up to 250 ms before it is written, and is then synced and gossiped.
+const WRITE_MARGIN: Duration = Duration::from_secs(1);
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 /// After this long, peers have this node's records anyway, because they compare logs periodically.
 const SPREAD_MILLIS: u64 = 30_000;

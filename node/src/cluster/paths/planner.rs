@@ -65,6 +65,8 @@ struct PlanBatch<'a> {
     is_cache_known: bool,
     may_write: bool,
     trigger: PlanTrigger,
+    /// The removed paths that could return, but that nothing needs.
+    unneeded: BTreeSet<StorePathHash>,
 }
 
 impl PathPlanner {
@@ -144,10 +146,11 @@ impl PathPlanner {
         self.retention.drop_withdrawn_pins(cache)?;
         let mut remaining = DeferredActions::new();
         for_each_page(&local.store, cache, |rows| {
-            let batch = self.batch(cache, PlanTrigger::Rejoin);
+            let hashes: Vec<_> = rows.iter().map(|row| *row.info.path.hash()).collect();
+            let batch = self.batch(cache, &hashes, PlanTrigger::Rejoin)?;
             let mut actions = DeferredActions::new();
-            for row in rows {
-                actions.extend(self.plan_path(&batch, *row.info.path.hash())?);
+            for hash in hashes {
+                actions.extend(self.plan_path(&batch, hash)?);
             }
             self.announce(cache, &mut actions)?;
             remaining.extend(actions);
@@ -190,7 +193,14 @@ impl PathPlanner {
             self.unrecorded.lock().retain(|(cache, _)| *cache != id);
             return (remaining, None);
         };
-        let batch = self.batch(&cache, trigger);
+        let batch = match self.batch(&cache, hashes, trigger) {
+            Ok(batch) => batch,
+            Err(error) => {
+                remaining.extend(hashes.iter().map(|hash| (*hash, PathAction::Wait)));
+                let paths = hashes.to_vec();
+                return (remaining, Some(PlanFailure { paths, error }));
+            }
+        };
         let mut paths = Vec::new();
         let mut last_error = None;
         for &hash in hashes {
@@ -204,11 +214,27 @@ impl PathPlanner {
             }
         }
         if let Err(error) = self.announce(&cache, &mut remaining) {
-            paths.extend(paths_to_announce(&remaining));
+            paths.extend(paths_with(&remaining, &PathAction::Announce));
             last_error = Some(error);
         }
         let failure = last_error.map(|error| PlanFailure { paths, error });
         (remaining, failure)
+    }
+
+    /// Plans paths again, and announces the return of those that still need one. Call this after fetching the logs.
+    pub(crate) fn bring_back(
+        &self,
+        id: CacheId,
+        hashes: &[StorePathHash],
+    ) -> Result<(), LogChangeError> {
+        let actions = self.act(id, hashes, PlanTrigger::Queue);
+        let returning = paths_with(&actions, &PathAction::Return);
+        match self.cache_to_plan(id) {
+            Some(cache) if !returning.is_empty() => {
+                self.announcer.announce_returns(&cache, &returning)
+            }
+            Some(_) | None => Ok(()),
+        }
     }
 
     /// Evicts paths that the caller knows to be kept elsewhere, except those in the closure of a pinned path.
@@ -251,15 +277,22 @@ impl PathPlanner {
         Some(cache)
     }
 
-    fn batch<'a>(&self, cache: &'a SharedCache, trigger: PlanTrigger) -> PlanBatch<'a> {
+    fn batch<'a>(
+        &self,
+        cache: &'a SharedCache,
+        hashes: &[StorePathHash],
+        trigger: PlanTrigger,
+    ) -> Result<PlanBatch<'a>, LogChangeError> {
         let is_cache_known = self.context.view.directory().cache(cache.id).is_some();
-        PlanBatch {
+        let awaits_record = |hash| self.is_awaiting_record((cache.id, hash));
+        Ok(PlanBatch {
             may_write: self.context.log.may_write(cache.id),
             members: self.context.cache_members(cache.id),
+            unneeded: self.announcer.find_unneeded(cache, hashes, awaits_record)?,
             is_cache_known,
             cache,
             trigger,
-        }
+        })
     }
 
     fn plan_path(
@@ -325,6 +358,7 @@ impl PathPlanner {
             (PathAction::Promise | PathAction::Delete(_), None) => {}
             (
                 action @ (PathAction::Announce
+                | PathAction::Return
                 | PathAction::RequestCopies(_)
                 | PathAction::FetchRival(_)
                 | PathAction::HandOver(_)
@@ -344,7 +378,7 @@ impl PathPlanner {
         cache: &SharedCache,
         actions: &mut DeferredActions,
     ) -> Result<(), LogChangeError> {
-        let hashes = paths_to_announce(actions);
+        let hashes = paths_with(actions, &PathAction::Announce);
         if !hashes.is_empty() {
             self.announcer.repeat(cache, &hashes)?;
             actions.retain(|(_, action)| *action != PathAction::Announce);
@@ -363,10 +397,10 @@ impl PathPlanner {
     }
 }
 
-fn paths_to_announce(actions: &DeferredActions) -> Vec<StorePathHash> {
+fn paths_with(actions: &DeferredActions, wanted: &PathAction) -> Vec<StorePathHash> {
     actions
         .iter()
-        .filter(|(_, action)| *action == PathAction::Announce)
+        .filter(|(_, action)| action == wanted)
         .map(|(hash, _)| *hash)
         .collect()
 }

@@ -14,6 +14,7 @@ use crate::cluster::log_writer::HasLogWriter;
 use crate::cluster::member::Member;
 use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::network::query::HASHES_MAX;
+use crate::cluster::paths::flush::catch_up;
 use crate::cluster::paths::planner::{DeferredActions, PlanFailure};
 use crate::cluster::replica::change_error::{LogChangeError, log_failure};
 use crate::directory::events::{ClusterEvent, EventSubscription};
@@ -143,6 +144,7 @@ impl PathQueueWorker {
                 }
                 PathAction::FetchRival(nar) => batch.rivals.push(PathVersion { hash, nar }),
                 PathAction::HandOver(nar) => unwanted.push(PathVersion { hash, nar }),
+                PathAction::Return => batch.returning.push(hash),
                 PathAction::AnnounceAttachments => batch.with_attachments.push(hash),
                 PathAction::HandOverAttachments => batch.only_attachments.push(hash),
                 PathAction::FetchAttachments(records) => {
@@ -173,6 +175,15 @@ impl PathQueueWorker {
     /// Returns the paths that need a retry. Paths that still have too few copies are left to a sweep instead.
     async fn run_requests(&self, id: CacheId, batch: ActionBatch) -> Vec<StorePathHash> {
         let mut unfinished = Vec::new();
+        if !batch.returning.is_empty() {
+            unfinished.extend(&batch.returning);
+            // Without a peer the paths return all the same: a needless return costs only space.
+            catch_up(&self.member.context).await;
+            let member = &self.member;
+            let returned =
+                member.blocking(move |member| member.planner.bring_back(id, &batch.returning));
+            log_failure(returned.await);
+        }
         if !batch.missing_copies.is_empty() {
             let requester =
                 PromiseRequester::new(&self.member, &self.responder, id, SearchGoal::Repair);
@@ -230,6 +241,7 @@ impl PathQueueWorker {
 
 #[derive(Default)]
 struct ActionBatch {
+    returning: Vec<StorePathHash>,
     missing_copies: Vec<PathVersion>,
     rivals: Vec<PathVersion>,
     /// The attachments of these paths must be announced, and those of `only_attachments` handed over and deleted.

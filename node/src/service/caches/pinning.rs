@@ -19,6 +19,7 @@ use crate::caches::Cache;
 use crate::cluster::paths::flush::deliver_log;
 use crate::cluster::paths::retention::pins::{PinError, members_needing_pin};
 use crate::service::Services;
+use crate::service::caches::gaps::find_gaps;
 use crate::service::caches::manage::{change_caveats, require_write_access};
 use crate::service::caches::remove::await_record;
 use crate::sys::clock::unix_now;
@@ -94,6 +95,7 @@ async fn set_revision(
     let set = services.blocking(move |services| {
         // The queue is checked before the store, since a path leaves the queue after it has entered the cache.
         let is_queued = is_about_to_be_pushed(&services.local.data.queue(), &pin.path);
+        let _references = cache.lifecycle.references.read();
         let contents = services.local.contents(&cache);
         let hash = pin.path.hash();
         let found = await_record(services, &cache, hash, || contents.path(hash))?;
@@ -193,13 +195,39 @@ fn revisions(services: &Services, cache: &Cache, name: &str) -> Result<Vec<Pin>,
     Ok(pins)
 }
 
-pub(crate) fn pin_view(pin: Pin) -> PinView {
+/// Lists the revisions of all pins that the caller may see. Blocks on the disk.
+pub(crate) fn list_pins(
+    services: &Services,
+    caller: &Caller,
+    cache: &Cache,
+) -> Result<Vec<PinView>, Failure> {
+    let mut pins = services.pins(cache, None)?;
+    if *caller != Caller::Admin {
+        // Others see only the pins that are published to the cache's readers.
+        let may_read = services.may_read(caller, cache);
+        pins.retain(|pin| may_read && pin.published);
+    }
+    if pins.is_empty() {
+        return Ok(Vec::new());
+    }
+    let gaps = find_gaps(services, cache, &pins)?.of_pinned;
+    let view = |pin: Pin| PinView {
+        missing: gaps
+            .get(&pin.path)
+            .map(|gap| gap.full(&cache.settings.store_dir).to_string()),
+        ..pin_view(pin)
+    };
+    Ok(pins.into_iter().map(view).collect())
+}
+
+fn pin_view(pin: Pin) -> PinView {
     PinView {
         name: pin.name,
         path: pin.path,
         keep: pin.keep,
         created_at: pin.created_at,
         published: pin.published,
+        missing: None,
     }
 }
 

@@ -7,8 +7,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use attic_p2p::quarantine::tags_to_list;
-use attic_p2p::record::NarTag;
+use attic_p2p::record::{NarTag, RemovalMarks};
 use attic_store::record::PathRow;
+use attic_store::topological::references_first;
 use attic_store::{PathInfo, StoreError, StorePath, StorePathHash};
 
 use crate::api::failure::Failure;
@@ -16,6 +17,8 @@ use crate::api::{PinnedPath, RemoveReply, RemoveRequest};
 use crate::auth::Caller;
 use crate::caches::Cache;
 use crate::caches::contents::{CacheContents, CachedPath, closure};
+use crate::cluster::paths::flush::await_acknowledged;
+use crate::cluster::paths::sole_copies::SoleCopyFinder;
 use crate::local_node::LocalNode;
 use crate::service::Services;
 use crate::service::caches::browse::SCAN_TIME_MAX;
@@ -33,6 +36,12 @@ pub(crate) async fn remove(
     let shared = require_write_access(services, &cache)?;
     services.store_downloads().await;
     let is_dry_run = request.dry_run;
+    // A push that has finished elsewhere would survive a removal that does not name its records.
+    if let Some((shared, cluster)) = &shared
+        && !is_dry_run
+    {
+        await_acknowledged(&cluster.context, shared.id).await;
+    }
     let removal =
         services.blocking(move |services| remove_paths(services, &caller, &cache, &request));
     let mut reply = removal.await?;
@@ -55,13 +64,14 @@ pub(crate) fn remove_paths(
 ) -> Result<RemoveReply, Failure> {
     let contents = services.local.contents(cache);
     let sharing = services.as_shared(cache);
-    let pinned = if request.force {
-        BTreeMap::new()
-    } else {
-        pinned_paths(services, caller, cache, &contents)?
+    let _references = (!request.dry_run).then(|| cache.lifecycle.references.write());
+    let pinned = match pinned_paths(services, caller, cache, &contents) {
+        // A forced removal must work on a damaged store too.
+        Err(_) if request.force => BTreeMap::new(),
+        pinned => pinned?,
     };
     let mut reply = RemoveReply::default();
-    let mut to_remove = Vec::new();
+    let mut infos = BTreeMap::new();
     let mut rows = Vec::new();
     let mut requested: BTreeSet<_> = request.paths.iter().copied().collect();
     if request.closure {
@@ -69,32 +79,40 @@ pub(crate) fn remove_paths(
     }
     for hash in &requested {
         let found = await_record(services, cache, hash, || contents.listed_path(hash))?;
-        let (path, row) = match found {
-            Some(CachedPath::Stored(row)) => (row.info.path.clone(), Some(row)),
-            Some(CachedPath::Announced(record)) => (record.info.path, None),
+        let (info, row) = match found {
+            Some(CachedPath::Stored(row)) => (row.info.clone(), Some(row)),
+            Some(CachedPath::Announced(record)) => (record.info, None),
             None => {
                 reply.absent.push(*hash);
                 continue;
             }
         };
-        if let Some(pin) = pinned.get(hash).cloned() {
+        let path = info.path.clone();
+        if !request.force
+            && let Some(pin) = pinned.get(hash).cloned()
+        {
             reply.pinned.push(PinnedPath { path, pin });
         } else {
             reply.removed.push(path);
-            to_remove.push(*hash);
+            infos.insert(*hash, info);
             rows.extend(row);
         }
     }
+    let mut to_remove = referrers_first(&infos);
     if request.quarantine {
         // Absent paths are quarantined too, because Nix stores may still have them.
         to_remove.extend(&reply.absent);
         reply.absent_quarantined = true;
     }
     reply.shared = sharing.is_some();
-    if services.may_read(caller, cache) {
-        // Only readers learn of referrers. Errors are ignored, because removing must work on a damaged store too.
-        reply.needed_by =
-            referrers(&contents, &to_remove.iter().copied().collect()).unwrap_or_default();
+    // Errors are ignored, because removing must work on a damaged store too.
+    let removed = to_remove.iter().copied().collect();
+    let needed = contents.needed_by_others(&removed);
+    if services.may_read(caller, cache)
+        && let Ok(needed) = &needed
+    {
+        // Only readers learn of referrers.
+        reply.needed_by = referrers(&contents, &removed, needed).unwrap_or_default();
     }
     if !request.dry_run {
         // The locks keep a concurrent re-signing from writing a removed row back.
@@ -110,9 +128,26 @@ pub(crate) fn remove_paths(
             cluster.member.finder.hide(shared.id, &to_remove);
             let member = &cluster.member;
             let quarantine = request.quarantine_kind();
+            let mut final_paths = needed.unwrap_or(removed);
+            final_paths.extend(pinned.into_keys());
+            if request.force {
+                final_paths.extend(&request.paths);
+            }
+            let upstreams = SoleCopyFinder::new(&cluster.context, shared.clone());
+            let marks_of = |hash: &StorePathHash| match infos.get(hash) {
+                Some(info) if quarantine.is_none() => RemovalMarks {
+                    is_unneeded: !final_paths.contains(hash),
+                    is_sole_source: !upstreams.is_upstream(info),
+                },
+                Some(_) | None => RemovalMarks::default(),
+            };
+            let paths: Vec<_> = to_remove
+                .iter()
+                .map(|hash| (*hash, marks_of(hash)))
+                .collect();
             member
                 .announcer
-                .remove(&shared, &to_remove, &rows, quarantine)?;
+                .remove(&shared, &paths, &rows, quarantine)?;
             member.promises.withdraw_deleted(&shared, &rows)?;
         } else if let Err(error) = remember(&services.local, cache, &to_remove, &rows, request) {
             // Removing must work on a full disk.
@@ -169,12 +204,21 @@ fn removable_closure(
     Ok(removable.into_keys().collect())
 }
 
-/// A few other paths that refer to one of `paths`. If there are any, this scans the cache.
+fn referrers_first(paths: &BTreeMap<StorePathHash, PathInfo>) -> Vec<StorePathHash> {
+    let mut order = references_first(paths.keys().copied(), |hash| {
+        let references = paths[&hash].references.iter().map(|path| *path.hash());
+        references.filter(|reference| paths.contains_key(reference))
+    });
+    order.reverse();
+    order
+}
+
+/// A few paths outside of `paths` that refer to one of `needed`. If there are any, this scans the cache.
 fn referrers(
     contents: &CacheContents<'_>,
     paths: &BTreeSet<StorePathHash>,
+    needed: &BTreeSet<StorePathHash>,
 ) -> Result<Vec<StorePath>, Failure> {
-    let needed = contents.needed_by_others(paths)?;
     if needed.is_empty() {
         return Ok(Vec::new());
     }

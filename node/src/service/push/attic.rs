@@ -10,6 +10,7 @@ use tokio::sync::SemaphorePermit;
 use crate::api::failure::Failure;
 use crate::caches::publish::PathArrival;
 use crate::caches::signatures::{drop_invalid_signatures, is_signed};
+use crate::service::push::quarantine::QuarantineCheck;
 use crate::service::push::{Publication, Push};
 use crate::sys::task::blocking;
 
@@ -20,7 +21,6 @@ pub(crate) async fn find_missing(
 ) -> Result<Vec<StorePathHash>, Failure> {
     // NARs that were just served may not be in the store yet, and would be uploaded needlessly.
     push.services.store_downloads_of(hashes.clone()).await;
-    push.prepare_renewal(hashes.len()).await;
     blocking(move || compare_with_cache(&push, hashes)).await
 }
 
@@ -33,22 +33,33 @@ fn compare_with_cache(
     // In a cluster's cache, `renew` signs present paths that lack a valid signature. But the request has no NAR hashes
     // to vouch for their contents, so they are reported as missing, and the client uploads its copy.
     let may_sign = cache.settings.shared_as.is_some() && cache.secret.is_some();
+    let quarantines = QuarantineCheck::new(&push.services, cache)?;
     let mut missing = Vec::new();
     let mut present = Vec::new();
     for hash in hashes {
-        let row = store.path(&cache.name, &hash)?;
-        if row.is_some_and(|row| !may_sign || is_signed(cache, &row.info)) {
+        // A quarantined path may not be deleted yet, and renewing it would lift the quarantine.
+        if let Some(row) = store.path(&cache.name, &hash)?
+            && (!may_sign || is_signed(cache, &row.info))
+            && quarantines
+                .quarantined_at(hash, &row.info.nar_hash)?
+                .is_none()
+        {
             present.push(hash);
         } else {
             missing.push(hash);
         }
     }
     push.renew(&present, BTreeSet::new())?;
+    let mut skipped = Vec::new();
     for hash in present {
-        if store.path(&cache.name, &hash)?.is_none() {
-            missing.push(hash);
+        match store.path(&cache.name, &hash)? {
+            Some(_) => skipped.push(hash),
+            None => missing.push(hash),
         }
     }
+    push.services
+        .attic_plans
+        .record(cache, missing.clone(), skipped);
     Ok(missing)
 }
 
@@ -72,6 +83,11 @@ impl AtticUpload {
         let lease = push.services.local.store.lease();
         let imported = import_checked(&push, &lease, &info, nar_len, nar)
             .inspect_err(|_| push.count_refused())?;
+        let skipped = push
+            .services
+            .attic_plans
+            .skipped_references(&push.cache, &info);
+        let push = push.relying_on(skipped);
         let publication = push.publish(vec![info], PathArrival::Pushed);
         Ok(Self {
             push,
@@ -106,6 +122,8 @@ fn import_checked(
     let publisher = &push.services.local.publisher;
     publisher.check_quota(&push.cache, from_ref(info))?;
     let imported = push.import(lease, nar, from_ref(info.path.hash()))?;
+    // This follows the upload, so that a quarantine ends the pushes that are under way.
+    QuarantineCheck::new(&push.services, &push.cache)?.refuse(info)?;
     if imported.nar_size != info.nar_size || imported.nar_hash != info.nar_hash {
         let message = "the NAR has another hash or size than nar_hash and nar_size";
         return Err(Failure::bad_request(message));

@@ -7,13 +7,14 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Instant;
 
-use attic_store::{AssembleResult, ChunkId, ImportError, PathInfo, StorePathHash};
+use attic_store::{AssembleResult, ChunkId, ImportError, PathInfo, StorePath, StorePathHash};
 use tokio::sync::Semaphore;
 
 use crate::api::failure::Failure;
 use crate::api::wire::PossessionHasher;
 use crate::api::{CommitOutcome, CommitPath, CommitResult};
 use crate::caches::publish::{PathArrival, PublishResult};
+use crate::caches::publish_error::PublishError;
 use crate::service::push::chunks::{flag_if_full, must_prove};
 use crate::service::push::plan::is_unannounceable;
 use crate::service::push::quarantine::QuarantineCheck;
@@ -39,6 +40,7 @@ pub(crate) async fn commit_paths(
         None => None,
     };
     let permit = acquire(commits).await;
+    let push = push.relying_on(skipped_references(&session, &paths));
     let committer = PushCommitter { push, session };
     let assembler = committer.clone();
     let assembled = blocking(move || {
@@ -49,6 +51,15 @@ pub(crate) async fn commit_paths(
     let (checked, publication) = assembled.await?;
     let published = committer.push.finish(publication, permit).await;
     committer.end_step(committer.merge_results(checked, published))
+}
+
+fn skipped_references(session: &Session, paths: &[CommitPath]) -> Vec<StorePath> {
+    let hints = session.hints.lock();
+    let references = paths.iter().flat_map(|path| &path.info.references);
+    references
+        .filter(|reference| hints.skipped.contains(reference.hash()))
+        .cloned()
+        .collect()
 }
 
 #[derive(Clone)]
@@ -156,7 +167,12 @@ impl PushCommitter {
             match published {
                 Ok(()) => {}
                 Err(error) if error.is_transient() => return Err(error.into()),
-                Err(error) => checked.result = rejected(error.to_string()),
+                Err(error) => {
+                    checked.result = Err(CommitOutcome::Rejected {
+                        message: error.to_string(),
+                        needs_new_plan: matches!(error, PublishError::ReferenceDropped(_)),
+                    })
+                }
             }
         }
         Ok(checked.into_iter().map(|path| self.report(path)).collect())
@@ -263,5 +279,8 @@ impl PushCommitter {
 }
 
 fn rejected(message: String) -> AssemblyResult {
-    Err(CommitOutcome::Rejected { message })
+    Err(CommitOutcome::Rejected {
+        message,
+        needs_new_plan: false,
+    })
 }

@@ -46,9 +46,6 @@ pub(crate) async fn plan_push(
     {
         reach_signer(&cluster.context, id).await;
     }
-    if !plan.dry_run {
-        push.prepare_renewal(plan.paths.len()).await;
-    }
     // A recheck hashes the stored NARs to find corrupt ones, so it shares the limit of commits, which do the same.
     let _permit = if plan.recheck {
         Some(acquire(commits).await)
@@ -63,6 +60,7 @@ fn compare_with_cache(push: &Push, plan: &PlanRequest) -> Result<PushPlanReply, 
         services,
         caller,
         cache,
+        ..
     } = push;
     let local = &services.local;
     let check = QuarantineCheck::new(services, cache)?;
@@ -100,6 +98,11 @@ fn compare_with_cache(push: &Push, plan: &PlanRequest) -> Result<PushPlanReply, 
             // This also finds the paths that were evicted before the lease protected them.
             paths = renew(&hashes(&paths.present))?;
         }
+        let skipped = paths.present.iter().chain(&paths.with_members);
+        session
+            .hints
+            .lock()
+            .add_skipped(skipped.map(|path| path.hash));
     }
     // The paths that a CI job leaves to other members still count as used, so that they do not expire.
     if !plan.dry_run

@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use attic_p2p::record::NarTag;
-use attic_store::{NarHash, StoreError, StorePathHash};
+use attic_store::{NarHash, PathInfo, StoreError, StorePathHash};
 
 use crate::api::PlanPath;
 use crate::api::failure::Failure;
 use crate::api::quarantine::QuarantinedContents;
+use crate::caches::publish_error::PublishError;
 use crate::caches::removals::QuarantineTimes;
 use crate::caches::{Cache, SharedCache};
 use crate::service::Services;
@@ -42,6 +43,24 @@ impl<'a> QuarantineCheck<'a> {
             }
         }
         Ok(found)
+    }
+
+    /// Refuses contents that are quarantined, or may be. This is for clients that do not say which paths a user has named.
+    pub(super) fn refuse(&self, info: &PathInfo) -> Result<(), Failure> {
+        let paths = [PlanPath {
+            hash: *info.path.hash(),
+            nar_hash: info.nar_hash,
+            nar_size: None,
+        }];
+        let quarantines = self.find_among(&paths)?;
+        let contents = self.compare_contents(&paths, &quarantines)?;
+        if quarantines.is_empty()
+            || contents.get(info.path.hash()) == Some(&QuarantinedContents::Other)
+        {
+            return Ok(());
+        }
+        let (path, cache) = (info.path.clone(), self.cache.name.clone());
+        Err(PublishError::Quarantined { path, cache }.into())
     }
 
     /// Finds for each path in `quarantines` whether the NAR to be pushed was ever quarantined. If it was not, and the

@@ -4,28 +4,24 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use attic_p2p::ids::NodeId;
 use attic_store::{StoreError, StorePathHash};
 
 use crate::api::failure::Failure;
-use crate::caches::announce::{ANNOUNCE_BATCH_LEN, AnnounceCause};
-use crate::caches::contents::closure;
+use crate::caches::SharedCache;
+use crate::caches::announce::AnnounceCause;
+use crate::caches::contents::{CachedPath, closure};
 use crate::caches::publish::PublishResult;
 use crate::caches::push::PushAttribution;
+use crate::cluster::paths::flush::deliver_log;
+use crate::service::cluster::Cluster;
 use crate::service::push::Push;
 use crate::service::push::own_builds::find_unreplicated;
+use crate::service::push::quarantine::QuarantineCheck;
 use crate::sys::clock::unix_now;
 use crate::sys::task::blocking;
 
 impl Push {
-    /// Call this before [`renew`](Self::renew), with the number of paths that the client has listed.
-    pub(super) async fn prepare_renewal(&self, path_count: usize) {
-        if path_count > SMALL_CLOSURE_MAX
-            && let Some((_, cluster)) = self.services.as_shared(&self.cache)
-        {
-            cluster.member.announcer.contact.check().await;
-        }
-    }
-
     /// Treats `present` paths as pushed again. `fetched` are those that the client has not built, and sends only as
     /// references. A path may have been removed just before, so look for the paths again afterwards.
     pub(super) fn renew(
@@ -35,21 +31,26 @@ impl Push {
     ) -> Result<(), Failure> {
         // The use is recorded first, because the announcement carries the time of the last use.
         self.touch(present);
-        if self.cache.settings.shared_as.is_none() {
+        let Some((shared, cluster)) = self.services.as_shared(&self.cache) else {
             return Ok(());
-        }
+        };
+        let announcer = &cluster.member.announcer;
         let mut due = present.to_vec();
-        if present.len() > SMALL_CLOSURE_MAX {
+        if announcer.may_spare_references(&shared) {
             let mut references = self.references_of(present)?;
             references.extend(&fetched);
-            let is_spared =
-                |hash: &mut StorePathHash| references.contains(hash) && self.has_fresh_record(hash);
+            let is_spared = |hash: &mut StorePathHash| {
+                references.contains(hash) && announcer.has_current_record(&shared, hash)
+            };
             self.request_copies(due.extract_if(.., is_spared).collect());
         }
         Ok(self.reannounce(&due, fetched)?)
     }
 
-    /// Announces the closure of `references` again, for a client that does not list the paths that it finds here.
+    /// Treats the closure of `references` as pushed again, for a client that does not list the paths that it finds here.
+    ///
+    /// Only members that store a path can bring it back after a removal. So for the paths that this node lacks, it waits
+    /// until those members have heard of the upload, which they could not once this node is off.
     pub(super) async fn renew_closure(self, references: Vec<StorePathHash>) -> Result<(), Failure> {
         if references.is_empty() {
             return Ok(());
@@ -57,29 +58,63 @@ impl Push {
         let Some((shared, cluster)) = self.services.as_shared(&self.cache) else {
             return Ok(());
         };
+        let (id, context) = (shared.id, cluster.context.clone());
         let announcer = Arc::clone(&cluster.member.announcer);
-        announcer.contact.check_for_upload().await;
-        let last_loss = announcer.contact.last_loss();
-        let key = move |hash: StorePathHash| (last_loss, (shared.id, hash));
-        blocking(move || {
-            let mut present = Vec::new();
-            closure(references, |hash| {
-                if announcer.renewed_closures.contains(&key(*hash)) {
-                    return Ok(None);
-                }
-                let row = self.services.local.store.path(&self.cache.name, hash)?;
-                present.extend(row.as_ref().map(|_| *hash));
-                Ok::<_, Failure>(row.map(|row| row.info))
-            })?;
-            let mut due = present.clone();
-            due.retain(|hash| !self.has_fresh_record(hash));
-            self.reannounce(&due, due.iter().copied().collect())?;
-            for hash in present {
-                announcer.renewed_closures.insert(key(hash));
+        let (walked, holders) =
+            blocking(move || self.announce_closure(&shared, &cluster, references)).await?;
+        if !holders.is_empty() {
+            context.log.written().await;
+            deliver_log(&context, holders).await;
+        }
+        for hash in walked {
+            announcer.renewed_closures.insert((id, hash));
+        }
+        Ok(())
+    }
+
+    /// Returns the paths that it has visited, and the members in reach that store those which this node lacks.
+    fn announce_closure(
+        &self,
+        shared: &SharedCache,
+        cluster: &Cluster,
+        references: Vec<StorePathHash>,
+    ) -> Result<(Vec<StorePathHash>, BTreeSet<NodeId>), Failure> {
+        let announcer = &cluster.member.announcer;
+        let context = &cluster.context;
+        let contents = context.contents(shared);
+        let quarantines = QuarantineCheck::new(&self.services, &self.cache)?;
+        let may_spare = announcer.may_spare_references(shared);
+        let mut walked = Vec::new();
+        let mut due = Vec::new();
+        let mut holders = BTreeSet::new();
+        closure(references, |hash| {
+            if announcer.renewed_closures.contains(&(shared.id, *hash)) {
+                return Ok(None);
             }
-            Ok(())
-        })
-        .await
+            let Some(path) = contents.unverified_path(hash)? else {
+                return Ok(None);
+            };
+            walked.push(*hash);
+            match &path {
+                CachedPath::Stored(row) => {
+                    let is_spared = may_spare && announcer.has_current_record(shared, hash);
+                    if !is_spared
+                        && quarantines
+                            .quarantined_at(*hash, &row.info.nar_hash)?
+                            .is_none()
+                    {
+                        due.push(*hash);
+                    }
+                }
+                CachedPath::Announced(record) => {
+                    holders.extend(context.view.holders(&record.info.nar_hash))
+                }
+            }
+            Ok::<_, Failure>(Some(path.into_info()))
+        })?;
+        self.reannounce(&due, due.iter().copied().collect())?;
+        holders.retain(|node| context.is_reachable(*node));
+        Ok((walked, holders))
     }
 
     pub(super) fn touch(&self, present: &[StorePathHash]) {
@@ -128,14 +163,4 @@ impl Push {
         }
         Ok(references)
     }
-
-    fn has_fresh_record(&self, hash: &StorePathHash) -> bool {
-        let Some(cluster) = self.services.cluster.get() else {
-            return false;
-        };
-        cluster.member.announcer.has_fresh_record(&self.cache, hash)
-    }
 }
-
-/// So few records cost less than the round trip that shows whether they are needed.
-const SMALL_CLOSURE_MAX: usize = ANNOUNCE_BATCH_LEN;

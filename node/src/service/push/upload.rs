@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use attic_store::narinfo::Compression;
 use attic_store::record::UploadName;
-use attic_store::{FileHash, ImportError, NarHash, NarInfo, Sha256};
+use attic_store::{FileHash, ImportError, NarHash, NarInfo, PathInfo, Sha256};
 use tokio::sync::SemaphorePermit;
 
 use crate::api::ErrorKind;
@@ -17,6 +17,7 @@ use crate::caches::publish_error::PublishError;
 use crate::fetch::download::spec::NarEncoding;
 use crate::fetch::resolve::NarQuery;
 use crate::service::errors::no_such_cache;
+use crate::service::push::quarantine::QuarantineCheck;
 use crate::service::push::{Publication, Push};
 use crate::sys::decode::{MAGIC_LEN, decompress, sniff};
 use crate::sys::pipe::BodyReader;
@@ -72,6 +73,8 @@ pub(crate) async fn publish_narinfo(
 ) -> Result<(), Failure> {
     let info = &narinfo.info;
     let hash = *info.path.hash();
+    let checked = check_path(push.clone(), info.clone()).await;
+    let push = checked.inspect_err(|_| push.count_refused())?;
     let query = NarQuery {
         cache: Arc::clone(&push.cache),
         nar: info.nar_hash,
@@ -92,6 +95,20 @@ pub(crate) async fn publish_narinfo(
     let mut references: Vec<_> = info.references.iter().map(|path| *path.hash()).collect();
     references.retain(|reference| *reference != hash);
     push.renew_closure(references).await
+}
+
+/// Refuses quarantined contents, and a path with a dropped reference. Returns the push with the references that it
+/// relies on.
+async fn check_path(push: Push, info: PathInfo) -> Result<Push, Failure> {
+    let path = info.path.clone();
+    let checker = push.clone();
+    let references = blocking(move || {
+        QuarantineCheck::new(&checker.services, &checker.cache)?.refuse(&info)?;
+        Ok::<_, Failure>(checker.sort_references(&info)?)
+    });
+    let references = references.await?;
+    push.require_served(&path, references.dropped).await?;
+    Ok(push.relying_on(references.present))
 }
 
 /// `fetched` is the NAR that this node has fetched in place of an upload.

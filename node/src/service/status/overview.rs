@@ -31,6 +31,7 @@ use crate::service::prerequisites::{bucket_key_fault, unmet_prerequisites};
 use crate::service::push::own_builds::find_kept_local;
 use crate::service::push::servers::SERVER_WAIT;
 use crate::service::state::probes::{BUCKET_TIMEOUT, ProbeFreshness};
+use crate::service::status::gaps::gap_problems;
 use crate::service::status::health;
 use crate::service::status::peers::peer_views;
 use crate::service::status::stalls::{StalledWork, unchosen_builds_problem};
@@ -127,6 +128,7 @@ pub(crate) async fn status_with_stalls(
         problems.extend(health::check_held_requests(&cluster.sources.held.stalled()));
     }
     problems.extend(services.blocking(|services| dropped_caches(services)).await);
+    problems.extend(services.blocking(|services| gap_problems(services)).await);
     let unmet = services.blocking(|services| unmet_prerequisites(&services.local.config));
     problems.extend(unmet.await.into_iter().map(|unmet| unmet.problem));
     let exclude_fault = services.local.config.exclude_error.as_ref();

@@ -373,6 +373,7 @@ fn left(on: u64) -> Record {
 
 fn tombstone(number: u32) -> Record {
     Record::Tombstones(TombstoneRecord {
+        marks: Default::default(),
         versions: Vec::new(),
         cache: CLUSTER.cache(),
         reason: RemovalReason::Removed,

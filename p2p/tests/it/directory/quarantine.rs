@@ -83,6 +83,7 @@ fn check(
     for &(reason, at) in removals {
         let paths = vec![hash];
         remover.append(&[Record::Tombstones(TombstoneRecord {
+            marks: Default::default(),
             cache,
             reason,
             at,
@@ -123,6 +124,7 @@ fn the_versions_of_a_quarantine_outlast_a_checkpoint_and_change_no_other_field()
     let nar = NarTag::of(&CLUSTER.path(7).info.nar_hash);
     let quarantine = |versions| {
         Record::Tombstones(TombstoneRecord {
+            marks: Default::default(),
             cache: CLUSTER.cache(),
             reason: RemovalReason::Quarantine,
             at: AT,

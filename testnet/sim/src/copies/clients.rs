@@ -3,7 +3,8 @@
 use attic_p2p::directory::PathStatus;
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::{
-    NarTag, OriginalPush, PathRecord, PathRemovalRecord, Record, RemovalReason, TombstoneRecord,
+    NarTag, OriginalPush, PathRecord, PathRemovalRecord, Record, RemovalMarks, RemovalReason,
+    TombstoneRecord,
 };
 use attic_store::NarHash;
 use attic_store::pusher::PathPushRecord;
@@ -119,6 +120,9 @@ impl CopySimulation {
         record.used_at = self.now;
         if let PushOrigin::Earlier(nar) = contents {
             record.info.nar_hash = nar;
+        } else if self.has_references {
+            let references = self.references(path).into_iter();
+            record.info.references = references.map(|path| self.store_path(path)).collect();
         } else if self.random.chance(0.3) {
             // The build is not reproducible.
             record.info.nar_hash = NarHash::of(record.info.nar_hash.as_bytes());
@@ -136,10 +140,20 @@ impl CopySimulation {
     }
 
     pub(super) fn remove(&mut self, at: usize, path: SimulatedPath, reason: RemovalReason) {
+        self.remove_marked(at, path, reason, RemovalMarks::default());
+    }
+
+    pub(super) fn remove_marked(
+        &mut self,
+        at: usize,
+        path: SimulatedPath,
+        reason: RemovalReason,
+        marks: RemovalMarks,
+    ) {
         if !self.members[at].may_write() || self.members[at].find(path).is_none() {
             return;
         }
-        self.log_step(format!("{at} removes {path}: {reason:?}"));
+        self.log_step(format!("{at} removes {path}: {reason:?}, {marks:?}"));
         let leaves_tombstone = !self.has_mutant(Mutant::NoTombstones);
         let member = &mut self.members[at];
         let due =
@@ -155,6 +169,7 @@ impl CopySimulation {
                 reason,
                 at: time,
                 paths: vec![path.hash],
+                marks,
             }));
         }
         records.push(Record::Remove(PathRemovalRecord {
@@ -163,6 +178,7 @@ impl CopySimulation {
         }));
         member.append(records);
         self.history.record_removal(path, reason, member);
+        self.history.record_marks(path, marks, member);
     }
 
     /// A client reads a path that `at` lacks. If the directory lacks it too, `peer` is asked.

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use attic_p2p::ids::NodeId;
 use attic_p2p::membership::time::UnixTime;
-use attic_p2p::record::{LogPosition, RemovalReason};
+use attic_p2p::record::{LogPosition, RemovalMarks, RemovalReason};
 
 use crate::copies::member::SimulatedMember;
 use crate::copies::path::{SimulatedPath, SimulatedVersion};
@@ -19,6 +19,11 @@ pub(super) struct AcknowledgedHistory {
     /// earlier push may stay or go.
     pub(super) alive: BTreeSet<SimulatedPath>,
     pub(super) ever_removed: BTreeSet<SimulatedPath>,
+    /// The paths that were ever removed as unneeded, and those that were ever removed otherwise.
+    pub(super) ever_unneeded: BTreeSet<SimulatedPath>,
+    pub(super) ever_forced: BTreeSet<SimulatedPath>,
+    /// The paths whose last removal was not as unneeded, and has seen all their pushes.
+    pub(super) forced: BTreeSet<SimulatedPath>,
     pub(super) ever_expired: BTreeSet<SimulatedPath>,
     /// The pins that are set, with their authors.
     pub(super) pins: BTreeSet<(NodeId, SimulatedPath)>,
@@ -33,6 +38,8 @@ struct AcknowledgedPush {
     removals: Vec<LogPosition>,
     /// The quarantines that it had not seen.
     quarantines: Vec<LogPosition>,
+    /// Whether a member has brought the path back, and no client has pushed it.
+    is_return: bool,
 }
 
 impl AcknowledgedPush {
@@ -43,6 +50,19 @@ impl AcknowledgedPush {
 
 impl AcknowledgedHistory {
     pub(super) fn record_push(&mut self, build: SimulatedVersion, by: &SimulatedMember) {
+        self.forced.remove(&build.path);
+        if self.add_push(build, by, false) {
+            self.alive.insert(build.path);
+        }
+    }
+
+    /// A return promises nothing, since a removal that it has not seen may end it.
+    pub(super) fn record_return(&mut self, build: SimulatedVersion, by: &SimulatedMember) {
+        self.add_push(build, by, true);
+    }
+
+    /// Returns whether the push has seen all quarantines.
+    fn add_push(&mut self, build: SimulatedVersion, by: &SimulatedMember, is_return: bool) -> bool {
         // A push that lifts a quarantine lifts the earlier ones too.
         let latest_first = self
             .quarantines
@@ -54,9 +74,7 @@ impl AcknowledgedHistory {
             .map(|(segment, _)| *segment)
             .take_while(|quarantine| !has_seen(&by.logs, *quarantine))
             .collect();
-        if quarantines.is_empty() {
-            self.alive.insert(build.path);
-        }
+        let has_seen_all = quarantines.is_empty();
         self.pushes
             .entry(build.path)
             .or_default()
@@ -65,7 +83,35 @@ impl AcknowledgedHistory {
                 segment: tip(&by.logs),
                 removals: Vec::new(),
                 quarantines,
+                is_return,
             });
+        has_seen_all
+    }
+
+    pub(super) fn record_marks(
+        &mut self,
+        path: SimulatedPath,
+        marks: RemovalMarks,
+        by: &SimulatedMember,
+    ) {
+        if marks.is_unneeded {
+            self.ever_unneeded.insert(path);
+            self.forced.remove(&path);
+            return;
+        }
+        self.ever_forced.insert(path);
+        if self
+            .pushes_of(path)
+            .all(|push| push.is_return || has_seen(&by.logs, push.segment))
+        {
+            self.forced.insert(path);
+        }
+    }
+
+    /// Whether a client has pushed the path, and no removal has seen that push.
+    pub(super) fn has_standing_push(&self, path: SimulatedPath) -> bool {
+        self.pushes_of(path)
+            .any(|push| !push.is_return && push.removals.is_empty() && push.quarantines.is_empty())
     }
 
     pub(super) fn record_removal(

@@ -38,6 +38,9 @@ impl CopySimulation {
             .members
             .iter()
             .any(|member| member.state == MemberRunState::Off);
+        if self.has_references && !is_anyone_absent {
+            self.check_references()?;
+        }
         for &path in &self.paths {
             let is_due = self.history.alive.contains(&path) && !is_anyone_absent;
             match self.members[OWNER].winner(path) {
@@ -52,6 +55,27 @@ impl CopySimulation {
                     self.check_copies(winner)?;
                 }
             }
+        }
+        Ok(())
+    }
+
+    fn check_references(&self) -> InvariantResult {
+        let history = &self.history;
+        let is_found = |path: SimulatedPath| self.members[OWNER].winner(path).is_some();
+        if let Some(path) = history.forced.iter().find(|path| is_found(**path)) {
+            return Err((Invariant::ForcedRemovalsLast, format!("{path} is back")));
+        }
+        let mut needed = self.paths.clone();
+        needed.retain(|path| history.has_standing_push(*path));
+        needed.extend(history.pins.iter().map(|(_, path)| *path));
+        while let Some(path) = needed.pop() {
+            if history.ever_forced.contains(&path) {
+                continue;
+            }
+            if !is_found(path) {
+                return Err((Invariant::ClosuresSurvive, format!("{path} is needed")));
+            }
+            needed.extend(self.references(path));
         }
         Ok(())
     }
@@ -254,6 +278,8 @@ impl CopySimulation {
             }
             if let Some(build) = member.stored_version(path)
                 && member.sync_state != LogSyncState::CatchingUp
+                // It may be about to return.
+                && !(self.history.ever_unneeded.contains(&path) && member.queue.contains(&path))
             {
                 self.check_may_serve(at, build)?;
             }

@@ -38,6 +38,7 @@ impl CopySimulation {
                     PathAction::HandOver(nar) => {
                         self.begin_handover(at, SimulatedVersion { path, nar }, SearchGoal::Yield)
                     }
+                    PathAction::Return => self.bring_back(at, path),
                     PathAction::Wait | PathAction::ReportUnrecorded => {}
                     PathAction::TakeSignatures(_)
                     | PathAction::Announce
@@ -138,6 +139,7 @@ impl CopySimulation {
                 self.members[at].delete(path);
             }
             PathAction::RequestCopies(_)
+            | PathAction::Return
             | PathAction::FetchRival(_)
             | PathAction::HandOver(_)
             | PathAction::AnnounceAttachments
@@ -236,7 +238,9 @@ impl CopySimulation {
                 is_signed,
             },
             _ if member.expected.contains(&path) => PathMismatch::AwaitsRecord,
-            PathStatus::Removed => PathMismatch::Removed,
+            PathStatus::Removed => PathMismatch::Removed {
+                is_needed: self.must_return(at, path),
+            },
             PathStatus::Expired => PathMismatch::Expired {
                 is_needed: is_pinned || (is_used && !self.has_mutant(Mutant::IgnoresReads)),
             },

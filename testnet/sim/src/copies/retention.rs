@@ -44,10 +44,13 @@ impl CopySimulation {
 
     /// A writer pins a path that it stores, or takes its pin back.
     pub(super) fn toggle_pin(&mut self, at: usize, path: SimulatedPath) {
+        if self.expiring != Some(path.cache) && !self.has_references {
+            return;
+        }
         let member = &mut self.members[at];
         let id = member.logs.id;
         let name = format!("{id:.8}-{}", path.number);
-        if self.expiring != Some(path.cache) || !member.may_write() {
+        if !member.may_write() {
             return;
         }
         if self.history.pins.remove(&(id, path)) {

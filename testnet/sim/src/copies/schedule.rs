@@ -18,6 +18,9 @@ impl CopySimulation {
             self.fetch_logs(at, OWNER);
         }
         self.converge()?;
+        if self.has_references {
+            return self.run_with_references();
+        }
         self.push_first_closure()?;
         self.set_caps();
         for _ in 0..BUSY_TIMES {
@@ -37,6 +40,63 @@ impl CopySimulation {
         }
         self.run_quiet_period()?;
         self.run_final_expiry()
+    }
+
+    /// No disk fills and no member leaves, so a pusher keeps the closure of its push.
+    fn run_with_references(&mut self) -> InvariantResult {
+        for _ in 0..BUSY_TIMES {
+            for _ in 0..STEPS {
+                self.wait(STEP);
+                self.step_with_references()?;
+                self.end_step()?;
+            }
+            self.run_quiet_period()?;
+        }
+        self.remove_everything();
+        self.run_until_idle()?;
+        match self
+            .running()
+            .into_iter()
+            .find(|at| !self.members[*at].rows.is_empty())
+        {
+            Some(at) => Err((Invariant::UnusedPathsGo, format!("{at} still stores paths"))),
+            None => Ok(()),
+        }
+    }
+
+    /// Only the second cache has forced removals, after which a closure may be incomplete.
+    fn step_with_references(&mut self) -> InvariantResult {
+        let running = self.running();
+        let at = self.choose(&running);
+        let other = self.choose(&running);
+        let path = self.paths[self.random.below(self.paths.len() as u64) as usize];
+        let may_force = path.cache != self.caches[0];
+        match self.random.below(100) {
+            0..10 => self.push_with_references(at, path),
+            10..30 => self.remove_closure(at, path),
+            30..36 if may_force => self.remove(at, path, RemovalReason::Removed),
+            36..38 if may_force => self.remove(at, path, RemovalReason::Quarantine),
+            38..41 => self.toggle_pin_of_closure(at, path),
+            41..55 => {
+                self.log_step(format!("{at} fetches the logs of {other}"));
+                self.fetch_logs(at, other);
+            }
+            55..68 => {
+                self.log_step(format!("{at} hears from {other}"));
+                self.gossip(at, other);
+            }
+            68..73 => {
+                self.log_step(format!("{at} writes a checkpoint"));
+                self.members[at].logs.checkpoint();
+            }
+            73..86 => {
+                self.drain_queue(at);
+                self.repair(at);
+            }
+            86..88 => self.lose_power(at)?,
+            _ => self.advance_work()?,
+        }
+        Ok(())
     }
 
     /// A quiet time is longer than the retention period, so only pinned paths stay.

@@ -1,7 +1,7 @@
 //! Simulations in which members with stale views must lose no path, restore no removed path, and become idle.
 
 use attic_p2p::record::CopyPolicy;
-use testnet_sim::copies::{Invariant, Mutant, TROUBLES_FROM, run};
+use testnet_sim::copies::{Invariant, Mutant, REFERENCES_FROM, TROUBLES_FROM, run};
 
 #[test]
 fn nothing_is_lost_and_nothing_comes_back() {
@@ -15,6 +15,15 @@ fn nothing_is_lost_and_nothing_comes_back() {
 #[test]
 fn full_disks_a_failing_bucket_and_rebuilds_break_nothing() {
     for seed in TROUBLES_FROM..TROUBLES_FROM + SEEDS {
+        if let Err(violation) = run(seed, None) {
+            panic!("seed {seed}:\n{violation}");
+        }
+    }
+}
+
+#[test]
+fn closures_survive_the_removals_that_have_not_seen_them() {
+    for seed in REFERENCES_FROM..REFERENCES_FROM + SEEDS {
         if let Err(violation) = run(seed, None) {
             panic!("seed {seed}:\n{violation}");
         }
@@ -72,6 +81,9 @@ const MUTANTS: &[(Mutant, Invariant, u64)] = &[
     (Mutant::PromisesUnwritten, Invariant::RecordsAreOnDisk, 1067),
     (Mutant::TrustsDurable, Invariant::NothingIsLost, 1010),
     (Mutant::RebuildLiftsAll, Invariant::QuarantineLasts, 1004),
+    (Mutant::NothingReturns, Invariant::ClosuresSurvive, 2000),
+    (Mutant::EverythingReturns, Invariant::UnusedPathsGo, 2000),
+    (Mutant::ReturnsAsPush, Invariant::ForcedRemovalsLast, 2000),
 ];
 /// A member starts with one checkpoint in force and a later one that waits for other logs.
 const RESTARTS_AMID_CHECKPOINTS: [u64; 2] = [113, 289];

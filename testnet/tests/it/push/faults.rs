@@ -14,7 +14,7 @@ use testnet::seed::TestRng;
 use testnet::served::NarReadResult;
 use testnet::sys::base_name;
 
-use crate::support::{chroot_store_with, json_lines, root_and_leaf};
+use crate::support::{chroot_store_with, json_lines, narinfo_status, root_and_leaf};
 
 #[test]
 fn a_push_finishes_although_every_third_request_fails() {
@@ -43,6 +43,53 @@ fn lost_responses_do_no_harm() {
     let path = NixClient::host().add_file("faulty-lost-answers", &contents);
     node.cli_through(&proxy).push(&[&path]).succeeds();
     node.read_complete(&path);
+}
+
+/// The node may also lose the push's session, and with it what the plan has found.
+#[test]
+fn a_reference_that_is_removed_during_a_push_is_sent_again() {
+    for restarts in [false, true] {
+        let (root, leaf) = root_and_leaf("faulty-removed");
+        let mut node = TestNode::start();
+        node.push(&[&leaf]).succeeds();
+        let proxy = FaultProxy::new(node.address(), |head| {
+            ProxyFault::Hold.when(head.target.ends_with("/commit"))
+        });
+        let user = node.cli_through(&proxy);
+        let pushing = user.start(&["push", "--json", "main", &root]);
+        proxy.wait_for_held_request();
+        node.run_ok(&["rm", "main", &leaf]);
+        if restarts {
+            node.crash_and_restart();
+            proxy.set_upstream(node.address());
+        }
+        proxy.release();
+        let events = json_lines(&pushing.wait().succeeds());
+        let done = json!({ "event": "done", "pushed": 2, "failed": 0, "cached": 0, "upstream": 0 });
+        assert_eq!(events.last(), Some(&done));
+        node.read_complete(&root);
+        node.read_complete(&leaf);
+    }
+}
+
+#[test]
+fn a_reference_that_is_quarantined_during_a_push_stays_out() {
+    let (root, leaf) = root_and_leaf("faulty-quarantined");
+    let node = TestNode::start();
+    node.push(&[&leaf]).succeeds();
+    let proxy = FaultProxy::new(node.address(), |head| {
+        ProxyFault::Hold.when(head.target.ends_with("/commit"))
+    });
+    let user = node.cli_through(&proxy);
+    let pushing = user.start(&["push", "main", &root]);
+    proxy.wait_for_held_request();
+    node.run_ok(&["quarantine", "main", &leaf]);
+    proxy.release();
+    pushing.wait().exits_with(1).prints("quarantined");
+    assert_eq!(
+        [&root, &leaf].map(|path| narinfo_status(&node, path)),
+        [404, 404]
+    );
 }
 
 #[test]

@@ -11,7 +11,9 @@ use attic_p2p::directory::PathStatus;
 use attic_p2p::ids::{CacheId, RecordId};
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::quarantine::{QuarantineKind, tags_to_list};
-use attic_p2p::record::{NarTag, PathRemovalRecord, Record, RemovalReason, TombstoneRecord};
+use attic_p2p::record::{
+    NarTag, PathRemovalRecord, Record, RemovalMarks, RemovalReason, TombstoneRecord,
+};
 use attic_store::record::PathRow;
 use attic_store::{StoreError, StorePathHash};
 
@@ -23,35 +25,37 @@ use crate::cluster::paths::announce::PathAnnouncer;
 use crate::cluster::replica::change_error::LogChangeError;
 
 type VersionsByPath = BTreeMap<StorePathHash, BTreeSet<NarTag>>;
+/// The paths that can share a tombstone, by its time and marks.
+type TombstoneGroups = BTreeMap<(UnixTime, RemovalMarks), Vec<StorePathHash>>;
 
 impl PathAnnouncer {
-    /// Removes paths from the cluster, and returns once the log has the removal.
+    /// Removes paths from the cluster, and returns once the log has the removal. Referrers must come before their
+    /// references, or a member that has only a part of the log would find those needed.
     pub(crate) fn remove(
         &self,
         cache: &SharedCache,
-        hashes: &[StorePathHash],
+        paths: &[(StorePathHash, RemovalMarks)],
         rows: &[PathRow],
         quarantine: Option<QuarantineKind>,
     ) -> Result<(), LogChangeError> {
-        if hashes.is_empty() {
+        if paths.is_empty() {
             return Ok(());
         }
+        let hashes: Vec<_> = paths.iter().map(|(hash, _)| *hash).collect();
         if self.context.log.is_stuck() {
             return Err(CommitError::TimedOut.into());
         }
         // The paths are cleared from the outbox, so that they are not announced later. Announcements in flight must
         // reach the log first, because they would survive a removal that does not name them.
-        self.clear(cache.id, hashes);
+        self.clear(cache.id, &hashes);
         self.context.log.barrier().wait()?;
         let now = now();
-        let mut dots = Vec::new();
-        let mut by_time: BTreeMap<_, Vec<StorePathHash>> = BTreeMap::new();
         let mut versions = VersionsByPath::new();
         let mut reason = RemovalReason::Removed;
         let view = &self.context.view;
         if let Some(kind) = quarantine {
             reason = RemovalReason::Quarantine;
-            for hash in hashes {
+            for hash in &hashes {
                 let nars = view
                     .read(|directory, log| directory.versions_to_quarantine(log, cache.id, *hash));
                 versions.insert(*hash, nars?);
@@ -66,16 +70,21 @@ impl PathAnnouncer {
                 *nars = tags_to_list(kind, nars.iter().copied(), &earlier);
             }
         }
-        for hash in hashes {
-            // To cover the last push, `at` is that push's time if it is later than `now`. A tombstone has one time.
-            let (records, at) =
-                view.read(|directory, log| directory.removal_targets(log, (cache.id, *hash), now))?;
-            dots.extend(records);
-            by_time.entry(at).or_default().push(*hash);
+        let mut commit = PendingCommit::default();
+        for batch in paths.chunks(PATHS_PER_TOMBSTONE_MAX) {
+            let mut dots = Vec::new();
+            let mut groups = TombstoneGroups::new();
+            for &(hash, marks) in batch {
+                // To cover the last push, `at` is that push's time if it is later than `now`.
+                let (records, at) = view
+                    .read(|directory, log| directory.removal_targets(log, (cache.id, hash), now))?;
+                dots.extend(records);
+                groups.entry((at, marks)).or_default().push(hash);
+            }
+            // The tombstones come first, so that no member sees a removal without one.
+            commit.add(self.write_tombstones(cache, reason, groups, &versions));
+            commit.add(self.remove_records(&dots, reason));
         }
-        // The tombstones come first, so that no member sees a removal without one.
-        let mut commit = self.write_tombstones(cache, reason, by_time, &versions);
-        commit.add(self.remove_records(&dots, reason));
         Ok(commit.wait()?)
     }
 
@@ -85,12 +94,13 @@ impl PathAnnouncer {
         &self,
         cache: &SharedCache,
     ) -> Result<PendingCommit, LogChangeError> {
-        let mut by_time: BTreeMap<_, Vec<StorePathHash>> = BTreeMap::new();
+        let mut groups = TombstoneGroups::new();
         let local = &self.context.local;
         let quarantines = local.removals.quarantines(&cache.name);
         for (hash, at) in quarantines.map_err(CacheError::from)? {
             if local.store.listed_path(&cache.name, &hash)?.is_none() {
-                by_time.entry(UnixTime(at)).or_default().push(hash);
+                let key = (UnixTime(at), RemovalMarks::default());
+                groups.entry(key).or_default().push(hash);
             }
         }
         let known = local.removals.quarantined_versions(&cache.name);
@@ -98,7 +108,7 @@ impl PathAnnouncer {
         for (hash, known) in known.map_err(CacheError::from)? {
             versions.insert(hash, tags_to_list(QuarantineKind::Banned, [], &known));
         }
-        Ok(self.write_tombstones(cache, RemovalReason::Quarantine, by_time, &versions))
+        Ok(self.write_tombstones(cache, RemovalReason::Quarantine, groups, &versions))
     }
 
     /// Saves the cluster's quarantines locally, so that they still apply after this node has left the cluster.
@@ -127,11 +137,11 @@ impl PathAnnouncer {
         &self,
         cache: &SharedCache,
         reason: RemovalReason,
-        by_time: BTreeMap<UnixTime, Vec<StorePathHash>>,
+        groups: TombstoneGroups,
         versions: &VersionsByPath,
     ) -> PendingCommit {
         let mut commit = PendingCommit::default();
-        for (at, paths) in by_time {
+        for ((at, marks), paths) in groups {
             for paths in paths.chunks(PATHS_PER_TOMBSTONE_MAX) {
                 let mut path_versions = Vec::new();
                 for hash in paths {
@@ -144,6 +154,7 @@ impl PathAnnouncer {
                     at,
                     paths: paths.to_vec(),
                     versions: path_versions,
+                    marks,
                 });
                 commit.add(self.context.log.append_for(cache, vec![record]));
             }

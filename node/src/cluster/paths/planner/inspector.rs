@@ -9,8 +9,8 @@ use attic_p2p::copies::{
 };
 use attic_p2p::directory::{Directory, PathStatus};
 use attic_p2p::membership::time::UnixTime;
+use attic_store::StorePathHash;
 use attic_store::record::PathRow;
-use attic_store::{StoreError, StorePathHash};
 
 use crate::caches::SharedCache;
 use crate::caches::signatures::is_signed;
@@ -97,7 +97,7 @@ impl PathPlanner {
         batch: &PlanBatch<'_>,
         row: &PathRow,
         status: PathStatus,
-    ) -> Result<PathMismatch, StoreError> {
+    ) -> Result<PathMismatch, LogChangeError> {
         let cache = batch.cache;
         let PathVersion { hash, nar } = PathVersion::of(&row.info);
         let is_needed = |reason| self.retention.is_needed_here(cache, &hash, reason);
@@ -110,7 +110,11 @@ impl PathPlanner {
             },
             // The coming record may overturn each status below, so the path must not be deleted on their account.
             _ if self.is_awaiting_record((cache.id, hash)) => PathMismatch::AwaitsRecord,
-            (PathStatus::Removed, _) => PathMismatch::Removed,
+            (PathStatus::Removed, _) => PathMismatch::Removed {
+                // A removal that has arrived after the batch's search is judged by the next plan.
+                is_needed: !batch.unneeded.contains(&hash)
+                    && self.announcer.may_return(cache.id, row)?,
+            },
             // Another member may have expired the path without knowing that it is used or pinned here. `Use` is either.
             (PathStatus::Expired, _) => PathMismatch::Expired {
                 is_needed: is_needed(RetentionReason::Use)?,

@@ -14,6 +14,8 @@ pub(crate) struct PublishingHints {
     pub(crate) quarantines: QuarantineTimes,
     /// The paths that the client has not built, and sends only as dependencies. It is not recorded as their pusher.
     pub(crate) references: BTreeSet<StorePathHash>,
+    /// The paths that the client does not send, because it was told that the cache has them.
+    pub(crate) skipped: BTreeSet<StorePathHash>,
 }
 
 impl PublishingHints {
@@ -23,7 +25,12 @@ impl PublishingHints {
         self.references
             .extend(plan.references.iter().take(capacity));
     }
+
+    pub(crate) fn add_skipped(&mut self, paths: impl Iterator<Item = StorePathHash>) {
+        let capacity = REFERENCES_MAX.saturating_sub(self.skipped.len());
+        self.skipped.extend(paths.take(capacity));
+    }
 }
 
-/// Further references are not remembered, so the client counts as their pusher.
+/// Further references are not remembered, so the client counts as their pusher, and their removal goes unnoticed.
 const REFERENCES_MAX: usize = 1 << 17;

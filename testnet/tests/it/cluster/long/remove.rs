@@ -212,8 +212,8 @@ fn the_cached_closure_of_a_nix_copy_survives_a_removal_that_crosses_it() {
 }
 
 #[test]
-fn only_the_first_push_logs_the_cached_closure_while_a_member_is_frozen() {
-    let [_, old, first, second] = programs_on_libraries("frozen");
+fn a_push_logs_no_cached_closure_while_a_member_is_frozen() {
+    let [_, old, new, _] = programs_on_libraries("frozen");
     let cluster = ProcessCluster::joined(2);
     let pusher = &cluster[0];
     let logged_by_push = |path: &str| {
@@ -224,18 +224,17 @@ fn only_the_first_push_logs_the_cached_closure_while_a_member_is_frozen() {
         });
         pusher.view().log.bytes - before
     };
-    logged_by_push(&old);
+    let with_closure = logged_by_push(&old);
     cluster.wait_listed(22);
     both_know_the_same(&cluster);
     cluster[1].freeze();
-    let with_closure = logged_by_push(&first);
-    let alone = logged_by_push(&second);
+    let alone = logged_by_push(&new);
     cluster[1].thaw();
     assert!(alone < with_closure / 2, "{alone} of {with_closure} bytes");
 }
 
 /// Builds 20 libraries, a bundle of them, and three programs that refer to it. Returns a library and the programs.
-fn programs_on_libraries(name: &str) -> [String; 4] {
+pub(super) fn programs_on_libraries(name: &str) -> [String; 4] {
     let expression = "let libraries = builtins.genList (n: run \"NAME-${toString n}\" ''head -c 99 /dev/urandom > $out'') 20;
         bundle = run \"NAME-bundle\" ''echo ${toString libraries} > $out'';
         program = n: run \"NAME-program-${toString n}\" ''echo ${bundle} > $out'';
