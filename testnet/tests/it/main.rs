@@ -26,6 +26,7 @@ mod next_substituter;
 mod prerequisites;
 mod push;
 mod remedies;
+mod routes;
 mod sharing;
 mod substitute;
 mod support;
