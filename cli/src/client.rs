@@ -10,12 +10,10 @@ use std::time::Duration;
 use attic_node_core::api::PREFIX;
 use attic_node_core::api::caveats::{Caveat, WithCaveats};
 use attic_node_core::sys::tls::client_config;
-use attic_store::CacheName;
 use bytes::{Bytes, BytesMut};
 use reqwest::header::{AUTHORIZATION, CONTENT_ENCODING, CONTENT_TYPE, HeaderValue, RETRY_AFTER};
 use reqwest::{Method, Response};
 use rustls::pki_types::CertificateDer;
-use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::sleep;
 
@@ -26,14 +24,17 @@ pub use self::address::{BearerToken, Endpoint};
 pub(crate) use self::error::{ClientError, ConnectFailure};
 use self::error::{PLAIN_TEXT_ERROR, Result, error_body, is_web_page, root_cause};
 pub(crate) use self::local_node::{LocalNodeCheck, connectable_address, serving_address};
+use self::request::ApiRequest;
 pub(crate) use self::retry::RetryPolicy;
 pub(crate) use self::service_port::PortOwnerCheck;
 
 mod activity;
 mod address;
+mod declared;
 mod error;
 mod local_node;
 pub(crate) mod redirect;
+mod request;
 mod retry;
 mod routes;
 pub(crate) mod send_queue;
@@ -146,14 +147,6 @@ impl Client {
                 response_lost,
             })
         })
-    }
-
-    fn get(&self, path: &str) -> ResponseFuture<'_> {
-        self.call(ApiRequest::new(Method::GET, path))
-    }
-
-    fn post(&self, path: &str, body: &impl Serialize) -> ResponseFuture<'_> {
-        self.call(ApiRequest::post(path, body))
     }
 
     /// Attempts `call` until it succeeds. Returns the body, and whether a failed attempt may have been executed too.
@@ -326,8 +319,14 @@ struct ApiResponse {
 }
 
 impl ApiResponse {
+    /// The empty body of a 204 parses as `()`.
     fn json<T: DeserializeOwned>(&self) -> Result<T> {
-        serde_json::from_slice(&self.body).map_err(ClientError::bad_response(&self.request))
+        let text: &[u8] = if self.body.is_empty() {
+            b"null"
+        } else {
+            &self.body
+        };
+        serde_json::from_slice(text).map_err(ClientError::bad_response(&self.request))
     }
 
     /// For a route whose response has a body only if there are caveats.
@@ -336,92 +335,6 @@ impl ApiResponse {
             return Ok(Vec::new());
         }
         Ok(self.json::<WithCaveats<()>>()?.caveats)
-    }
-}
-
-struct ApiRequest {
-    method: Method,
-    /// [`PREFIX`] for a route of the API, or `/` for a file that a cache serves to Nix.
-    prefix: &'static str,
-    path: String,
-    /// The content type, and the body in segments.
-    body: Option<(&'static str, Vec<Bytes>)>,
-    /// Counts how much of the body is sent, for the caller's progress bar.
-    written: BytesWritten,
-    content_encoding: Option<&'static str>,
-    repeatable: bool,
-    fails_fast: bool,
-    /// Whether the node may hold the request while a source of the file is out of reach.
-    may_be_held: bool,
-    idle_timeout: Option<Duration>,
-    /// The rest of the response is dropped once this many bytes have arrived.
-    read_limit: Option<usize>,
-    /// A small request sent before each retry. The large one is not resent while this fails.
-    probe: Option<Box<ApiRequest>>,
-}
-
-impl ApiRequest {
-    fn new(method: Method, path: &str) -> Self {
-        Self {
-            method,
-            prefix: PREFIX,
-            path: path.to_owned(),
-            body: None,
-            written: BytesWritten::default(),
-            content_encoding: None,
-            repeatable: true,
-            fails_fast: false,
-            may_be_held: true,
-            idle_timeout: Some(IDLE_TIMEOUT),
-            read_limit: None,
-            probe: None,
-        }
-    }
-
-    /// A request for a file of a cache, as Nix makes it.
-    fn file(method: Method, cache: &CacheName, name: &str) -> Self {
-        Self {
-            prefix: "/",
-            ..Self::new(method, &format!("{cache}/{name}"))
-        }
-    }
-
-    fn post(path: &str, body: &impl Serialize) -> Self {
-        Self::new(Method::POST, path).json(body)
-    }
-
-    fn json(mut self, body: &impl Serialize) -> Self {
-        let text = serde_json::to_vec(body).expect("requests are plain data");
-        self.body = Some(("application/json", vec![text.into()]));
-        self
-    }
-
-    fn binary(mut self, segments: Vec<Bytes>) -> Self {
-        self.body = Some(("application/octet-stream", segments));
-        self
-    }
-
-    /// Disables retries once the node may have received the request.
-    fn once(mut self) -> Self {
-        self.repeatable = false;
-        self
-    }
-
-    /// Gives up soon, for a command that must also work when the node hangs.
-    fn fail_fast(mut self) -> Self {
-        self.idle_timeout = Some(SHORT_IDLE_TIMEOUT);
-        self.fails_fast = true;
-        self
-    }
-
-    /// Disables the idle timeout, for a node that responds only when long work is done.
-    fn without_timeout(mut self) -> Self {
-        self.idle_timeout = None;
-        self
-    }
-
-    fn describe(&self) -> String {
-        format!("{} {}", self.method, self.path)
     }
 }
 
@@ -436,8 +349,6 @@ fn random() -> f64 {
 }
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-const SHORT_IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 const IDLE_TIMEOUTS_MAX: u32 = 3;
 /// Attempts for a request that fails fast: about three seconds, which is as long as Nix tries.
 const FAST_ATTEMPTS_MAX: u32 = 8;

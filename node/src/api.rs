@@ -2,48 +2,13 @@
 //!
 //! The server and its clients share this module, so it names no HTTP library. Every request under [`PREFIX`] carries a
 //! token, as `Authorization: Bearer <token>` or as the password of `Basic`. A failure is an [`ErrorBody`].
-//!
-//! ```text
-//! GET    status?recent=<bool>         -> NodeStatus          `recent` reuses probes of two minutes
-//! GET    caches                       -> [CacheView]
-//! POST   caches            CacheCreateRequest -> CacheView      201
-//! GET    caches/{name}                -> CacheView
-//! PATCH  caches/{name}     CachePatch -> CacheView
-//! DELETE caches/{name}                -> CacheView       as it was
-//! POST   caches/{name}/key/import  KeyImport -> CacheView
-//! POST   caches/{name}/key/rotate  KeyRotate -> CacheView
-//! GET    caches/{name}/paths?after=<hash>&limit=<n>&elsewhere=<RemotePathMode> -> PathPage
-//! GET    caches/{name}/paths?of=<hash>,<hash>&closure=<bool> -> PathPage   the named paths, wherever they are stored
-//! POST   caches/{name}/remove  RemoveRequest -> RemoveReply
-//! POST   caches/{name}/pushed-by  PathsByPusherRequest -> PathsByPusherReply
-//! GET    caches/{name}/pushers        -> [KnownNode]     members, former ones, and all that have pushed
-//! GET    caches/{name}/pushed-by/{node}?since=<time> -> MemberPushes
-//! POST   caches/{name}/attic-nars  AtticNarCompressions -> 204
-//! GET    caches/{name}/pins           -> [PinView]
-//! PUT    caches/{name}/pins/{pin}   PinPut   -> PinView
-//! POST   caches/{name}/pins/{pin}/rollback   -> PinView
-//! DELETE caches/{name}/pins/{pin}            -> 204
-//! GET    usage?reasons=<bool>         -> UsageReply
-//! GET    gc                           -> GcStatus
-//! POST   gc       GcRequest           -> GcReply
-//! POST   verify   VerifyRequest       -> VerifyReply
-//!
-//! POST   push                      PlanRequest -> PushPlanReply
-//! POST   push/uses                 UsedPathsRequest
-//! POST   push/private              PrivatePathsQuery -> PrivatePathsReport
-//! POST   push/{session}/missing?path=<name>  n × 32 bytes -> ⌈n/8⌉ bytes   see `wire`
-//! PUT    push/{session}/chunks     chunk records -> ChunksReply  see `wire`
-//! PUT    push/{session}/list/{hash}?from=<n>  m × 32 bytes -> 204  ids n..n+m of a path to commit
-//! POST   push/{session}/commit     commit body   -> CommitReply  see `wire`
-//! DELETE push/{session}            -> 204; releases the session's chunks
-//! ```
+//! [`routes`] declares the routes.
 //!
 //! A reply to a removal, a revocation, or a change of a pin or of rights may have [`caveats`].
 //!
 //! All times are seconds since the Unix epoch, and all sizes are bytes.
 //!
-//! Most submodules have the types of the routes that they are named after. Further routes are listed in [`cluster`],
-//! [`admins`], [`tickets`], [`builds`], [`inspect`], [`diagnosis`], [`own_builds`] and [`sharing`].
+//! Most submodules have the types of the routes that they are named after.
 
 use serde::{Deserialize, Serialize};
 
@@ -104,6 +69,8 @@ pub mod pushers;
 pub mod quarantine;
 pub(crate) mod report;
 pub(crate) mod rights;
+pub mod route;
+pub mod routes;
 pub mod sharing;
 mod status;
 pub(crate) mod text;

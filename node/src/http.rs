@@ -1,7 +1,7 @@
 //! The node's HTTP server.
 //!
 //! A request passes the connection limits ([`serve`], [`connection`], [`linger`]), [`tls`] and the [`host`] check. Its
-//! path then selects an API route or, as parsed by [`target`], an object of a cache. All handlers share the [`state`].
+//! path then selects one of the API's [`routes`] or, as parsed by [`target`], an object of a cache. All handlers share the [`state`].
 //!
 //! Invariants that Nix depends on:
 //!
@@ -15,7 +15,6 @@ use std::sync::Arc;
 
 use axum::Router;
 use axum::extract::{Path, State};
-use axum::response::IntoResponse;
 use futures::future::{BoxFuture, Either};
 use hyper::body::Incoming;
 use hyper::header::{CACHE_CONTROL, CONNECTION, HOST, HeaderValue, TRANSFER_ENCODING, VIA};
@@ -39,14 +38,10 @@ use crate::http::target::{CacheObject, RequestTarget};
 use crate::metrics::Route;
 use crate::sys::log::REQUEST_SPAN_TARGET;
 
-pub(crate) mod admin;
-pub(crate) mod attic;
+mod admission;
 mod attic_nar;
 pub(crate) mod body;
-pub(crate) mod bucket;
-mod builds;
 pub(crate) mod client;
-mod cluster;
 pub(crate) mod condition;
 mod connection;
 mod error;
@@ -54,26 +49,20 @@ mod headers;
 mod hold;
 pub(crate) mod host;
 mod ingest;
-mod insight;
 mod linger;
-mod members;
-mod mesh;
 pub(crate) mod nar;
 pub(crate) mod narinfo;
 mod object;
 mod page;
-mod probe;
-mod push;
 mod recompress;
 mod refused;
 pub(crate) mod request;
+pub(crate) mod routes;
 pub(crate) mod serve;
-mod sharing;
 pub(crate) mod state;
 mod stored_nar;
 pub(crate) mod target;
 pub(crate) mod tls;
-mod tokens;
 mod upload;
 
 /// The request handler behind a listener. Cheap to clone.
@@ -104,12 +93,9 @@ impl HttpEndpoint {
         socket: SocketKind,
         tls: Option<TlsAcceptor>,
     ) -> Self {
-        let routes = probe::routes()
-            .nest("/_node/v1", admin::routes(server))
-            .nest("/_api/v1", attic::routes());
         Self {
             server: Arc::clone(server),
-            routes: routes.with_state(Arc::clone(server)),
+            routes: routes::router(server),
             socket,
             port: None,
             tls,
@@ -240,41 +226,19 @@ async fn dispatch(
     if let Some((cache, "attic-cache-info")) = below {
         let server = State(endpoint.server);
         let name = Path(cache.to_owned());
-        let info = attic::show(server, name, request.headers().clone()).await;
+        let info = routes::attic::cache_config(server, name, request.headers().clone()).await;
         return (Route::Attic, forbid_caching(info.map(Body::from_axum)));
     }
     let route = match path.strip_prefix('/') {
         Some(path) if path.starts_with("_api/") => Route::Attic,
-        // Copies yield to pushes, so a client that only waits for copies must not count as one.
-        Some("_node/v1/push/copies") => Route::Admin,
-        Some(path) if path.starts_with("_node/v1/push") => Route::Push,
         Some(path) if path.starts_with("_node/") => Route::Admin,
         Some(name) if name.is_empty() || RESERVED.contains(&name) => Route::Probe,
         _ => return handle_cache_request(&endpoint.server, request).await,
     };
-    if needs_started_cluster(request.method(), path)
-        && let Err(failure) = endpoint.server.services.cluster.require_started().await
-    {
-        let response = failure.into_response().map(Body::from_axum);
-        return (route, forbid_caching(response));
-    }
     let request = request.map(axum::body::Body::new);
     let Ok(response) = endpoint.routes.oneshot(request).await;
+    let route = response.extensions().get().copied().unwrap_or(route);
     (route, forbid_caching(response.map(Body::from_axum)))
-}
-
-/// Whether an API request would mistake a cache of the cluster for a local one while the node starts. Local caches are
-/// no exception, since the reply would tell a stranger which private caches exist.
-fn needs_started_cluster(method: &Method, path: &str) -> bool {
-    let is_read = matches!(*method, Method::GET | Method::HEAD);
-    let segments: Vec<&str> = path.split('/').collect();
-    match segments[..] {
-        // Nix's hooks call these, and must not delay a build.
-        ["", "_node", _, "builds" | "nix-store" | "queue", ..] => false,
-        ["", "_node", _, "caches", _, _, ..]
-        | ["", "_node", _, "bucket" | "cluster" | "peers" | "usage", ..] => true,
-        _ => !is_read,
-    }
 }
 
 /// Forbids caching. An API response depends on the caller's token, and a proxy may otherwise store it.

@@ -59,7 +59,7 @@ async fn list_all(client: &Client, args: &LsArgs, mut printer: ListingPrinter<'_
     let mut elsewhere = 0;
     let mut next = Some(String::new());
     while let Some(after) = next {
-        let query = format!("?elsewhere={mode}{only}{after}");
+        let query = format!("elsewhere={mode}{only}{after}");
         let page = client.paths(&args.cache, &query).await?;
         printer.print_names(&page.names)?;
         printer.print(&page.paths)?;

@@ -5,7 +5,8 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use attic_node_core::api::token::{
-    CacheRights, Rights, TokenCreateReply, TokenCreateRequest, TokenReport, TokenRevoke, TokenView,
+    CacheRights, Rights, TokenCreateReply, TokenCreateRequest, TokenExchangeRequest,
+    TokenInspectRequest, TokenReport, TokenRevoke, TokenView,
 };
 use attic_node_core::config::pasted_secrets;
 
@@ -21,7 +22,10 @@ pub(super) async fn run(context: &Context, subcommand: TokenCommand) -> Result<(
     match subcommand {
         TokenCommand::Create(args) => create(context, &args).await,
         TokenCommand::Exchange { token, json } => {
-            let created = context.client()?.exchange_token(read(token)?).await?;
+            let request = TokenExchangeRequest {
+                token: read(token)?,
+            };
+            let created = context.client()?.exchange_token(&request).await?;
             context.ui.report(json.json, &created, print_created)
         }
         TokenCommand::Inspect { token, json } => inspect(context, token, json.json).await,
@@ -76,7 +80,10 @@ fn read(given: String) -> Result<String> {
 }
 
 async fn inspect(context: &Context, token: String, json: bool) -> Result<()> {
-    let report = context.client()?.inspect_token(read(token)?).await?;
+    let request = TokenInspectRequest {
+        token: read(token)?,
+    };
+    let report = context.client()?.inspect_token(&request).await?;
     context.ui.report(json, &report, print_report)?;
     if let Some(why) = report.refused_because {
         return Err(CliError::Incomplete(format!("token is not valid: {why}")));

@@ -7,7 +7,9 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use attic_node_core::api::token::{CacheRights, Rights, TokenCreateRequest, TokenId, TokenRevoke};
+use attic_node_core::api::token::{
+    CacheRights, Rights, TokenCreateRequest, TokenId, TokenInspectRequest, TokenRevoke,
+};
 use attic_store::cache_name::CacheName;
 use data_encoding::BASE64URL_NOPAD;
 use rustix::system::uname;
@@ -229,7 +231,8 @@ async fn issue(
         )));
     };
     if let Some(old) = tokens.machine_token(host).map(str::to_owned) {
-        let report = admin.inspect_token(old.clone()).await?;
+        let request = TokenInspectRequest { token: old.clone() };
+        let report = admin.inspect_token(&request).await?;
         if report.refused_because.is_some() {
             for lost in used.readable_with(&old, host).difference(caches) {
                 changes.ui.warn(format_args!(

@@ -1,15 +1,4 @@
 //! Admin API types for changing administrators and the rights of members, and for backing a cluster up.
-//!
-//! ```text
-//! PUT    peers/{node}/admin                   -> MemberRightsReply
-//! DELETE peers/{node}/admin                   -> MemberRightsReply
-//! PATCH  peers/{node}/rights   MemberRightsChange   -> MemberRightsReply
-//! POST   cluster/redeem        JoinRequest    -> TicketRedeemReply
-//! GET    cluster/backup                       -> BackupText
-//! POST   cluster/backup        EmptyBody      -> EmptyBody     the backup was saved
-//! POST   cluster/restore       BackupText     -> RestoreReply
-//! POST   cluster/refound       ReplaceClusterRequest -> ReplaceClusterReply
-//! ```
 
 use attic_p2p::membership::backup::ClusterBackup;
 use attic_store::CacheName;

@@ -1,11 +1,6 @@
 //! Messages between Nix's build hook and its node, with which `build-once` keeps members from repeating a build.
 //! Nix consults the hook before each build. The node then claims the build, so that the other members wait for the
 //! outputs instead of building them too.
-//!
-//! ```text
-//! POST builds/advice    BuildAdviceRequest -> BuildAdvice
-//! POST builds/report    BuildHookReport    -> [OfferedOutputs]  the awaited builds that have finished
-//! ```
 
 use attic_store::{CacheName, StorePath};
 use serde::{Deserialize, Serialize};

@@ -1,15 +1,5 @@
 //! Admin API types for the node's cluster and its members.
 //!
-//! ```text
-//! GET    cluster                              -> ClusterView       404 outside a cluster
-//! POST   cluster/init      ClusterInitRequest -> ClusterInitReply  201
-//! POST   cluster/invites   InviteRequest      -> InviteReply       201
-//! POST   cluster/join      JoinRequest        -> JoinReply
-//! POST   cluster/leave     LeaveRequest       -> LeaveReply
-//! GET    peers                                -> [PeerView]        empty outside a cluster
-//! POST   peers/{node}/revoke  EmptyBody       -> RevokeReply
-//! ```
-//!
 //! Names that an [`ErrorBody`](super::ErrorBody) carries here, besides the general ones:
 //!
 //! | status | name | means |

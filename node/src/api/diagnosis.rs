@@ -1,9 +1,4 @@
 //! Admin API types with which `doctor PATH` explains where a store path is, and why it is or is not served.
-//!
-//! ```text
-//! GET caches/{name}/diagnosis/{hash} -> PathDiagnosis   needs the right to pull
-//! GET caches/{name}/namesakes/{path} -> [SameNamePath]  the same; the newest first
-//! ```
 
 use attic_store::narinfo::PathInfo;
 use serde::{Deserialize, Serialize};

@@ -1,16 +1,4 @@
 //! API types of the read-only routes with which the web page, `status` and `doctor` inspect a node and its paths.
-//!
-//! ```text
-//! GET  about?clock=<bool>&shell=<bool> -> NodeSummary       needs no token
-//! POST caches/{name}/sample           -> StorePath          makes a test path for Nix to fetch; for readers
-//! GET  caches/{name}/search?q=<text>  -> SearchResults      needs the right to pull; pages with `after`
-//! GET  caches/{name}/paths/{hash}     -> PathReport         needs the right to pull
-//! GET  caches/{name}/lifetimes        -> LifetimesByPath    needs the right to pull
-//! GET  pushes                         -> [RecentPush]       of the caches that the token may pull
-//! GET  traffic                        -> [HourlyTraffic]    the last 24 hours, oldest first
-//! GET  gc/next                        -> GcReply            a dry run on this node's disk
-//! GET  progress                       -> OperationProgress  of `verify`, `cluster/join` or `cluster/rebuild`
-//! ```
 
 use std::collections::{BTreeSet, HashMap};
 

@@ -1,9 +1,5 @@
 //! Reports the builds that would be lost with this machine. A build is *safely copied* once the bucket has it, or a
 //! server has promised to keep it. Where a cache has no server, and on a server itself, any other member will do.
-//!
-//! ```text
-//! POST push/copies  ReplicationQuery -> UnreplicatedBuilds  409 if no copy can ever be made
-//! ```
 
 use std::collections::BTreeMap;
 

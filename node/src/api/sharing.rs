@@ -1,16 +1,4 @@
 //! Admin API types for sharing this machine's Nix store, which lets other members fetch paths straight from it.
-//! A *guest* is a user of this machine who reaches the node without a token.
-//!
-//! ```text
-//! GET  nix-store                             -> SharingStatus
-//! POST nix-store        ShareChange          -> SharingStatus
-//! GET  nix-store/paths                       -> [StorePath]         those that are offered, or would be (?builds=BOOL)
-//! GET  nix-store/missing                     -> [UnofferedReference]
-//! POST nix-store/private  [hash]             -> 204                 paths that go to a private cache; also for guests
-//! POST nix-store/private-keys  [PublicKey]   -> 204                 keys of private caches; also for guests
-//! GET  queue/stayed                          -> [hash]              builds that automatic pushes have left out
-//! POST queue/reservations  PrivateBuildReservation -> 204                 also for guests
-//! ```
 
 use attic_store::StorePath;
 use serde::{Deserialize, Serialize};

@@ -1,9 +1,4 @@
 //! Admin API types for listing and withdrawing tickets.
-//!
-//! ```text
-//! GET    cluster/tickets                             -> [TicketView]
-//! POST   cluster/tickets/revoke  TicketRevoke -> TicketRevokeReply  404 `NoSuchTicket` for an unknown id
-//! ```
 
 use std::fmt::{Debug, Formatter, Result as FmtResult};
 

@@ -7,12 +7,9 @@ use std::sync::Arc;
 
 use attic_store::narinfo::Compression;
 use attic_store::{NarHash, StorePathHash};
-use axum::extract::{Path, Request};
 use hyper::http::request::Parts;
-use hyper::{Method, Response, StatusCode};
+use hyper::{Method, Response};
 
-use crate::api::AtticNarCompressions;
-use crate::api::failure::Failure;
 use crate::caches::Cache;
 use crate::caches::nar_file::{NarFileName, NarSuffix};
 use crate::http::body::Body;
@@ -20,10 +17,8 @@ use crate::http::error::not_found;
 use crate::http::headers::{NAR_TYPE, object_response};
 use crate::http::nar;
 use crate::http::recompress::recompressed_response;
-use crate::http::request::AppState;
 use crate::http::state::HttpServer;
-use crate::service::caches::attic_nars::{find_stored, record_compressions};
-use crate::sys::task::blocking;
+use crate::service::caches::attic_nars::find_stored;
 
 /// Serves a path's NAR under attic's URL for it.
 pub(super) async fn get_by_attic_url(
@@ -51,7 +46,7 @@ pub(super) async fn get_by_attic_url(
     nar::get(server, cache, file, Some(path), head).await
 }
 
-/// Finds a path's NAR and how attic compressed it: as recorded by [`record_attic_nars`], or else zstd. A path that is
+/// Finds a path's NAR and how attic compressed it: as recorded by its import, or else zstd. A path that is
 /// not stored here is looked up among those that other members have published in the cache.
 async fn find_attic_nar(
     server: &HttpServer,
@@ -66,18 +61,3 @@ async fn find_attic_nar(
     let remote = server.services.resolver.published_path(cache, path).await?;
     Some((remote.info.nar_hash, Compression::Zstd))
 }
-
-/// Records the compression in which attic served each imported path.
-pub(super) async fn record_attic_nars(
-    server: AppState,
-    name: Path<String>,
-    request: Request,
-) -> Result<StatusCode, Failure> {
-    let nars: AtticNarCompressions = server.read_json_within(request, NARS_LEN_MAX).await?;
-    let cache = server.cache(&name)?;
-    blocking(move || record_compressions(&server.local.store, &cache, &nars)).await?;
-    Ok(StatusCode::NO_CONTENT)
-}
-
-/// This request size is enough for a hundred thousand paths.
-const NARS_LEN_MAX: u64 = 8 << 20;

@@ -116,6 +116,14 @@ impl Services {
         caller
     }
 
+    pub(crate) fn has_valid_token(&self, caller: &Caller) -> bool {
+        match caller {
+            Caller::Admin => true,
+            Caller::Token(token) => self.revocation_reason(token).is_none(),
+            Caller::Anonymous | Caller::Invalid(_) => false,
+        }
+    }
+
     pub(crate) fn require_admin_token(&self, caller: &Caller) -> Result<(), Failure> {
         let (kind, message) = match caller {
             Caller::Admin => return Ok(()),

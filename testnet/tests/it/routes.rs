@@ -5,6 +5,7 @@ use std::net::TcpStream;
 use std::os::unix::net::UnixStream;
 use std::{env, fs};
 
+use attic_node_core::api::routes;
 use testnet::node::TestNode;
 use testnet::sys::temp_dir;
 
@@ -21,10 +22,10 @@ fn each_route_answers_each_caller_as_recorded() {
 
     let file = repository("testnet/tests/it/routes.txt");
     let recorded = fs::read_to_string(&file).unwrap_or_default();
-    let rows = recorded.lines().filter(|line| !line.starts_with('#'));
-    let routes = rows.filter_map(|row| row.split("  ").next()?.split_once(' '));
-    let mut routes: Vec<(&str, String)> =
-        routes.map(|(method, path)| (method, path.to_owned())).collect();
+    let routes = routes::ALL
+        .iter()
+        .map(|route| (route.method, route.absolute_path()));
+    let mut routes: Vec<_> = routes.collect();
     // The cache is destroyed last.
     routes.sort_by_key(|(method, path)| {
         let destroys = *method == "DELETE" && path.ends_with("{name}");

@@ -3,6 +3,7 @@
 use std::env;
 use std::time::Duration;
 
+use attic_node_core::api::token::TokenExchangeRequest;
 use attic_node_core::sys::tls::client_config;
 use reqwest::Url;
 use serde::Deserialize;
@@ -30,7 +31,8 @@ pub(super) async fn renew_token(ui: &Ui, job: &CiJob) -> Result<()> {
     let client = Context::new(&anonymous, ui.clone())
         .ignoring_token_variable()
         .client()?;
-    save_token(job, &client.exchange_token(identity).await?.token)
+    let request = TokenExchangeRequest { token: identity };
+    save_token(job, &client.exchange_token(&request).await?.token)
 }
 
 pub(super) fn save_token(job: &CiJob, token: &str) -> Result<()> {

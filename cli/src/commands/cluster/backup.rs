@@ -47,7 +47,8 @@ pub(super) async fn write(context: &Context, file: &Path) -> Result<()> {
     ui.note(
         "Keep it away from this machine and from the bucket: whoever has it controls the cluster",
     );
-    Ok(client.record_backup().await?)
+    client.record_backup().await?;
+    Ok(())
 }
 
 /// Reads a backup, and the request that would rebuild its cluster.

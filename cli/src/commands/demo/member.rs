@@ -104,7 +104,7 @@ impl DemoMember {
 
     /// Counts the paths that the node knows of, including those that only other members store. It queries no peer.
     pub(super) async fn known_paths(&self) -> Result<u64> {
-        let page = self.client.paths(&self.cache, "?elsewhere=list").await?;
+        let page = self.client.paths(&self.cache, "elsewhere=list").await?;
         Ok(page.paths.len() as u64)
     }
 

@@ -9,13 +9,10 @@ use attic_p2p::transport::web::{WebConnector, WebStream};
 use futures::future::BoxFuture;
 use url::Url;
 
-use crate::api::PREFIX;
+use crate::api::routes;
 use crate::config::Config;
 use crate::sys::log::chain;
 use crate::sys::websocket::{WebSocket, WebSocketClient};
-
-/// The route that takes members' WebSockets, below the prefix of the API.
-pub(crate) const MESH_ROUTE: &str = "/mesh";
 
 /// The address at which this node takes members over WebSocket, if it has a public URL.
 pub(crate) fn own_web_address(config: &Config) -> Option<Multiaddr> {
@@ -26,10 +23,10 @@ pub(crate) fn web_connector(config: &Config) -> Arc<dyn WebConnector> {
     Arc::new(WebSocketClient::new(config.proxies()))
 }
 
-/// The URL of [`MESH_ROUTE`] on the node with this public URL.
+/// The URL for members' WebSockets on the node with this public URL.
 pub(crate) fn mesh_url(mut url: Url) -> Url {
     let base = url.path().trim_end_matches('/');
-    let path = format!("{base}{}{MESH_ROUTE}", PREFIX.trim_end_matches('/'));
+    let path = format!("{base}{}", routes::mesh.absolute_path());
     url.set_path(&path);
     url
 }

@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 use std::{env, fs};
 
-use attic_node_core::api::ErrorKind;
+use attic_node_core::api::route::{Access, ApiRoute, CacheRight};
+use attic_node_core::api::{ErrorKind, routes};
 use attic_node_core::config::defaults_text;
 use clap::Command;
 use testnet::node::TestNode;
@@ -13,11 +14,14 @@ use crate::docs::repository;
 
 #[track_caller]
 fn check(page: &str, title: &str, body: &str) {
+    check_text(page, &format!("{GENERATED}# {title}\n\n{body}"));
+}
+
+#[track_caller]
+fn check_text(page: &str, text: &str) {
     let file = repository("docs/reference").join(page);
-    let text =
-        format!("<!-- Generated from the code: see CONTRIBUTING.md. -->\n# {title}\n\n{body}");
     if env::var_os("ATTIC_NODE_WRITE_DOCS").is_some() {
-        fs::write(&file, &text).unwrap();
+        fs::write(&file, text).unwrap();
     }
     assert!(
         fs::read_to_string(file).unwrap_or_default() == text,
@@ -135,6 +139,56 @@ fn the_page_of_errors_has_all_kinds() {
     check("errors.md", "Errors", &text);
 }
 
+#[test]
+fn the_page_of_the_api_ends_with_the_declared_routes() {
+    let page = fs::read_to_string(repository("docs/reference/api.md")).unwrap();
+    let (written, _) = page.split_once(GENERATED).unwrap();
+    let mut text = format!("{written}{GENERATED}");
+    for group in routes::ALL.chunk_by(|one, next| one.section == next.section) {
+        let section = group[0].section;
+        text += &format!("\n### {section}\n\n| route | needs | does |\n|---|---|---|\n");
+        for route in group.iter().filter(|route| !route.summary.is_empty()) {
+            let ApiRoute {
+                method, summary, ..
+            } = route;
+            let parts = route
+                .path
+                .split('/')
+                .map(|part| match part.strip_prefix('{') {
+                    Some(parameter) => parameter.trim_end_matches('}').to_uppercase(),
+                    None => part.to_owned(),
+                });
+            let path = parts.collect::<Vec<_>>().join("/");
+            text += &format!("| `{method} {path}` | {} | {summary} |\n", needs(route));
+        }
+    }
+    check_text("api.md", &text);
+}
+
+fn needs(route: &ApiRoute) -> String {
+    let needs = match route.access {
+        Access::Admin => "admin",
+        Access::Right(CacheRight::Pull) => "pull",
+        Access::Right(CacheRight::Delete) => "delete",
+        Access::Right(CacheRight::Pin) => "pin",
+        Access::Right(CacheRight::Configure) => "configure-cache, or configure-cache-retention",
+        Access::Right(CacheRight::Destroy) => "destroy-cache",
+        Access::Reader => "pull, unless public",
+        Access::Writer => "push",
+        Access::AnyToken => "any token",
+        Access::Anyone if route.is_for_visitors => "nothing",
+        Access::Anyone => "nothing; from outside, any token",
+        Access::Attic(right) => right,
+    };
+    let guests = if route.is_for_guests {
+        ", or guest"
+    } else {
+        ""
+    };
+    format!("{needs}{guests}")
+}
+
+const GENERATED: &str = "<!-- Generated from the code: see CONTRIBUTING.md. -->\n";
 /// Every subcommand has it.
 const HELP_OPTION: &str = "  -h, --help\n          Print help (see a summary with '-h')\n";
 const LINE_LEN_MAX: usize = 110;

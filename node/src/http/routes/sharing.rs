@@ -7,8 +7,7 @@ use std::sync::Arc;
 
 use attic_store::{PublicKey, StorePath, StorePathHash};
 use axum::extract::{RawQuery, Request};
-use axum::routing::{get, post};
-use axum::{Extension, Json, Router};
+use axum::{Extension, Json};
 use hyper::StatusCode;
 
 use crate::api::ErrorKind;
@@ -19,25 +18,13 @@ use crate::api::sharing::{
 use crate::auth::Caller;
 use crate::auto_push::queue::reservations::ExecReservations;
 use crate::http::request::{ApiResult, AppState};
-use crate::http::state::HttpServer;
 use crate::service::push::own_builds::find_kept_local;
 use crate::service::status::overview::redact_sharing;
 use crate::sys::task::blocking;
 
-pub(super) fn routes() -> Router<Arc<HttpServer>> {
-    Router::new()
-        .route("/nix-store", get(show).post(change))
-        .route("/nix-store/paths", get(offered_paths))
-        .route("/nix-store/missing", get(missing_references))
-        .route("/nix-store/private", post(remember_private))
-        .route("/nix-store/private-keys", post(remember_private_keys))
-        .route("/queue/reservations", post(reserve))
-        .route("/queue/stayed", get(stayed))
-}
-
 /// Reserves builds for an `attic-node exec`, which runs a command and pushes what that builds to a private cache. Other
 /// automatic pushes then skip them.
-async fn reserve(server: AppState, request: Request) -> Result<StatusCode, Failure> {
+pub(super) async fn reserve(server: AppState, request: Request) -> Result<StatusCode, Failure> {
     let request: PrivateBuildReservation = server.read_json(request).await?;
     let files = ExecReservations::of_queue(&server.local.data.queue());
     let renewed =
@@ -51,7 +38,7 @@ async fn reserve(server: AppState, request: Request) -> Result<StatusCode, Failu
 
 /// Marks paths as private, to keep them out of public caches. A guest may name only paths that are in the Nix store, so
 /// that it cannot fill the node's memory.
-async fn remember_private(
+pub(super) async fn remember_private(
     server: AppState,
     caller: Extension<Caller>,
     request: Request,
@@ -72,7 +59,10 @@ async fn remember_private(
 }
 
 /// Marks the paths that these keys have signed as private.
-async fn remember_private_keys(server: AppState, request: Request) -> Result<StatusCode, Failure> {
+pub(super) async fn remember_private_keys(
+    server: AppState,
+    request: Request,
+) -> Result<StatusCode, Failure> {
     let keys: Vec<PublicKey> = server.read_json(request).await?;
     blocking(move || {
         let caches = &server.local.caches;
@@ -89,11 +79,11 @@ async fn remember_private_keys(server: AppState, request: Request) -> Result<Sta
     .await
 }
 
-async fn stayed(server: AppState) -> Json<BTreeSet<StorePathHash>> {
+pub(super) async fn stayed_builds(server: AppState) -> Json<BTreeSet<StorePathHash>> {
     Json(blocking(move || find_kept_local(&server.services)).await)
 }
 
-async fn show(server: AppState, caller: Extension<Caller>) -> Json<SharingStatus> {
+pub(super) async fn sharing(server: AppState, caller: Extension<Caller>) -> Json<SharingStatus> {
     let status = server.services.sharing_status();
     Json(if *caller == Caller::Admin {
         status
@@ -102,12 +92,12 @@ async fn show(server: AppState, caller: Extension<Caller>) -> Json<SharingStatus
     })
 }
 
-async fn change(server: AppState, request: Request) -> ApiResult<SharingStatus> {
+pub(super) async fn change_sharing(server: AppState, request: Request) -> ApiResult<SharingStatus> {
     let change = server.read_json(request).await?;
     blocking(move || server.services.change_sharing(change).map(Json)).await
 }
 
-async fn offered_paths(
+pub(super) async fn shared_paths(
     server: AppState,
     RawQuery(query): RawQuery,
 ) -> ApiResult<BTreeSet<StorePath>> {
@@ -118,7 +108,7 @@ async fn offered_paths(
 }
 
 /// Lists the references of the newest builds that members cannot fetch, as they are neither offered nor in the cache.
-async fn missing_references(server: AppState) -> ApiResult<Vec<UnofferedReference>> {
+pub(super) async fn missing_references(server: AppState) -> ApiResult<Vec<UnofferedReference>> {
     let local = Arc::clone(&server.local);
     let missing = blocking(move || {
         let nix_store = &local.nix_store;

@@ -1,12 +1,9 @@
 //! The admin routes that found (`init`), join and leave a cluster, list and revoke its members, and issue, list and
 //! revoke tickets.
 
-use std::sync::Arc;
-
+use axum::Json;
 use axum::extract::{Path, Query, Request};
 use axum::http::StatusCode;
-use axum::routing::{get, post};
-use axum::{Json, Router};
 use serde::Deserialize;
 
 use crate::api::caveats::WithCaveats;
@@ -17,63 +14,61 @@ use crate::api::cluster::{
 use crate::api::failure::Failure;
 use crate::api::tickets::{TicketRevokeReply, TicketView};
 use crate::http::request::{ApiResult, AppState, CreatedResult};
-use crate::http::state::HttpServer;
 use crate::service::members::{joining, membership, ticket_withdrawals, tickets};
 use crate::service::status::about::machine_shell;
 use crate::service::status::peers::{own_view, peer_views};
 use crate::service::status::{health_reports, overview};
 use crate::sys::task::blocking;
 
-pub(crate) fn routes() -> Router<Arc<HttpServer>> {
-    Router::new()
-        .route("/cluster", get(show))
-        .route("/cluster/init", post(init))
-        .route("/cluster/invites", post(invite))
-        .route("/cluster/tickets", get(list_tickets))
-        .route("/cluster/tickets/revoke", post(revoke_ticket))
-        .route("/cluster/join", post(join))
-        .route("/cluster/leave", post(leave))
-        .route("/peers", get(peers))
-        .route("/peers/{node}/revoke", post(revoke))
-}
-
-async fn init(server: AppState, request: Request) -> CreatedResult<ClusterInitReply> {
+pub(super) async fn init_cluster(
+    server: AppState,
+    request: Request,
+) -> CreatedResult<ClusterInitReply> {
     let ClusterInitRequest { name } = server.read_json(request).await?;
     let reply = membership::init(&server.services, name);
     Ok((StatusCode::CREATED, Json(reply.await?)))
 }
 
-async fn invite(server: AppState, request: Request) -> CreatedResult<InviteReply> {
+pub(super) async fn invite(server: AppState, request: Request) -> CreatedResult<InviteReply> {
     let reply = tickets::invite(&server.services, server.read_json(request).await?);
     Ok((StatusCode::CREATED, Json(reply.await?)))
 }
 
-async fn list_tickets(server: AppState) -> ApiResult<Vec<TicketView>> {
+pub(super) async fn tickets(server: AppState) -> ApiResult<Vec<TicketView>> {
     let cluster = server.services.require_cluster()?;
     let views = blocking(move || ticket_withdrawals::list(&cluster));
     Ok(Json(views.await?))
 }
 
-async fn revoke_ticket(server: AppState, request: Request) -> ApiResult<TicketRevokeReply> {
+pub(super) async fn revoke_ticket(
+    server: AppState,
+    request: Request,
+) -> ApiResult<TicketRevokeReply> {
     let which = server.read_json(request).await?;
     let cluster = server.services.require_cluster()?;
     Ok(Json(ticket_withdrawals::withdraw(cluster, &which).await?))
 }
 
-async fn join(server: AppState, request: Request) -> ApiResult<JoinReply> {
+pub(super) async fn join(server: AppState, request: Request) -> ApiResult<JoinReply> {
     let request: JoinRequest = server.read_json(request).await?;
     Ok(Json(joining::join(&server.services, &request).await?))
 }
 
-async fn leave(server: AppState, Json(request): Json<LeaveRequest>) -> ApiResult<LeaveReply> {
+pub(super) async fn leave(
+    server: AppState,
+    Json(request): Json<LeaveRequest>,
+) -> ApiResult<LeaveReply> {
     Ok(Json(membership::leave(&server.services, request).await?))
 }
 
-async fn show(server: AppState) -> ApiResult<ClusterView> {
+pub(super) async fn cluster(server: AppState) -> ApiResult<ClusterView> {
     Ok(Json(overview::cluster_view(&server.services).await?))
 }
 
-async fn revoke(server: AppState, Path(node): Path<String>) -> ApiResult<WithCaveats<RevokeReply>> {
+pub(super) async fn revoke(
+    server: AppState,
+    Path(node): Path<String>,
+) -> ApiResult<WithCaveats<RevokeReply>> {
     let reply = membership::revoke(&server.services, &node).await?;
     let caches = server.local.caches.snapshot();
     let views: Vec<_> = caches.values().map(|cache| cache.view()).collect();
@@ -83,7 +78,7 @@ async fn revoke(server: AppState, Path(node): Path<String>) -> ApiResult<WithCav
 }
 
 #[derive(Deserialize)]
-struct PeersQuery {
+pub(super) struct PeersQuery {
     /// Whether the list includes this node.
     #[serde(default)]
     all: bool,
@@ -92,7 +87,7 @@ struct PeersQuery {
     verdicts: bool,
 }
 
-async fn peers(server: AppState, query: Query<PeersQuery>) -> Json<Vec<PeerView>> {
+pub(super) async fn peers(server: AppState, query: Query<PeersQuery>) -> Json<Vec<PeerView>> {
     let all = query.all;
     let list = server.services.blocking(move |services| {
         let own = all.then(|| own_view(services)).flatten();

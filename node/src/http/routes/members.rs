@@ -2,11 +2,8 @@
 //! ticket to gain its rights, backup and restore of the key, and refounding the cluster with a new key. See
 //! [`crate::api::admins`].
 
-use std::sync::Arc;
-
+use axum::Json;
 use axum::extract::{Path, Request};
-use axum::routing::{get, patch, post, put};
-use axum::{Json, Router};
 
 use crate::api::EmptyBody;
 use crate::api::admins::{
@@ -21,29 +18,23 @@ use crate::service::members::{admins, backup, refound, tickets};
 use crate::service::status::about::machine_shell;
 use crate::sys::task::{joined, spawn};
 
-pub(super) fn routes() -> Router<Arc<HttpServer>> {
-    Router::new()
-        .route("/peers/{node}/admin", put(add_admin).delete(remove))
-        .route("/peers/{node}/rights", patch(set_rights))
-        .route("/cluster/redeem", post(redeem))
-        .route("/cluster/backup", get(show_backup).post(record_backup))
-        .route("/cluster/restore", post(restore))
-        .route("/cluster/refound", post(refound))
-}
-
 type RightsResult = ApiResult<WithCaveats<MemberRightsReply>>;
 
-async fn add_admin(server: AppState, Path(node): Path<String>) -> RightsResult {
+pub(super) async fn add_admin(server: AppState, Path(node): Path<String>) -> RightsResult {
     let cluster = server.services.require_cluster()?;
     with_caveats(&server, &node, admins::add_admin(&cluster, &node).await?)
 }
 
-async fn remove(server: AppState, Path(node): Path<String>) -> RightsResult {
+pub(super) async fn remove_admin(server: AppState, Path(node): Path<String>) -> RightsResult {
     let cluster = server.services.require_cluster()?;
     with_caveats(&server, &node, admins::remove(&cluster, &node).await?)
 }
 
-async fn set_rights(server: AppState, Path(node): Path<String>, request: Request) -> RightsResult {
+pub(super) async fn set_rights(
+    server: AppState,
+    Path(node): Path<String>,
+    request: Request,
+) -> RightsResult {
     let change = server.read_json(request).await?;
     let cluster = server.services.require_cluster()?;
     let reply = admins::set_rights(&cluster, &node, change).await?;
@@ -56,29 +47,29 @@ fn with_caveats(server: &HttpServer, node: &str, reply: MemberRightsReply) -> Ri
     Ok(Json(WithCaveats { reply, caveats }.adapted(&shell)))
 }
 
-async fn redeem(server: AppState, request: Request) -> ApiResult<TicketRedeemReply> {
+pub(super) async fn redeem(server: AppState, request: Request) -> ApiResult<TicketRedeemReply> {
     let JoinRequest { ticket, .. } = server.read_json(request).await?;
     Ok(Json(tickets::redeem(&server.services, &ticket).await?))
 }
 
-async fn show_backup(server: AppState) -> ApiResult<BackupText> {
+pub(super) async fn backup(server: AppState) -> ApiResult<BackupText> {
     Ok(Json(backup::backup(&*server.services.require_cluster()?)?))
 }
 
 /// Tells all members that a backup of the cluster key exists.
-async fn record_backup(server: AppState) -> ApiResult<EmptyBody> {
+pub(super) async fn record_backup(server: AppState) -> ApiResult<EmptyBody> {
     backup::announce_backup(&*server.services.require_cluster()?).await?;
     Ok(Json(EmptyBody {}))
 }
 
-async fn restore(server: AppState, request: Request) -> ApiResult<RestoreReply> {
+pub(super) async fn restore(server: AppState, request: Request) -> ApiResult<RestoreReply> {
     let BackupText { backup } = server.read_json(request).await?;
     // This and `refound` are spawned, so that they finish even if the client disconnects.
     let restoring = spawn(async move { backup::restore(&server.services, &backup).await });
     joined(restoring.await).map(Json)
 }
 
-async fn refound(server: AppState, request: Request) -> ApiResult<ReplaceClusterReply> {
+pub(super) async fn refound(server: AppState, request: Request) -> ApiResult<ReplaceClusterReply> {
     let request = server.read_json(request).await?;
     let refounding = spawn(async move { refound::refound(&server.services, request).await });
     joined(refounding.await).map(Json)

@@ -10,10 +10,7 @@ use std::time::Instant;
 
 use attic_store::{CacheName, StorePath, StorePathHash};
 use axum::extract::{FromRequestParts, Path, Query, RawPathParams, Request};
-use axum::middleware::{Next, from_fn_with_state};
-use axum::response::Response;
-use axum::routing::{delete, post, put};
-use axum::{Extension, Json, Router};
+use axum::{Extension, Json};
 use hyper::StatusCode;
 use hyper::http::request::Parts;
 use serde::Deserialize;
@@ -29,49 +26,23 @@ use crate::api::{
     PrivatePathsQuery, PrivatePathsReport, PushPlanReply, UsedPathsRequest,
 };
 use crate::auth::Caller;
-use crate::http::request::{ApiResult, AppState, authenticate};
+use crate::http::request::{ApiResult, AppState};
 use crate::http::state::HttpServer;
 use crate::service::caches::manage::find_cache;
-use crate::service::push::chunks::{ChunkQuery, missing_chunks, must_prove, store_chunks};
+use crate::service::push::chunks::{self, ChunkQuery, must_prove, store_chunks};
 use crate::service::push::commit::commit_paths;
 use crate::service::push::own_builds::find_awaited;
 use crate::service::push::plan::plan_push;
 use crate::service::push::private::find_private;
 use crate::service::push::servers::SERVER_WAIT;
-use crate::service::push::uses::record_uses;
-use crate::service::push::{Push, acquire};
+use crate::service::push::{Push, acquire, uses};
 use crate::service::state::push_sessions::Session;
 use crate::service::status::diagnosis::is_outsider;
 use crate::sys::pipe::BodyReader;
 use crate::sys::task::blocking;
 
-/// The routes, below the API prefix. They need the admin token or push rights on the cache.
-pub(crate) fn routes(server: &Arc<HttpServer>) -> Router<Arc<HttpServer>> {
-    Router::new()
-        .route("/push", post(plan))
-        .route("/push/copies", post(check_own_copies))
-        .route("/push/private", post(query_private_paths))
-        .route("/push/uses", post(report_uses))
-        .route("/push/{session}", delete(close_session))
-        .route("/push/{session}/missing", post(missing))
-        .route("/push/{session}/chunks", put(put_chunks))
-        .route("/push/{session}/list/{path}", put(put_chunk_list))
-        .route("/push/{session}/commit", post(commit))
-        .layer(from_fn_with_state(Arc::clone(server), admit))
-}
-
-/// Refuses unauthenticated callers. A token's rights are checked later, once the cache is known.
-async fn admit(server: AppState, mut request: Request, next: Next) -> Result<Response, Failure> {
-    let caller = authenticate(&server, request.headers());
-    if !matches!(caller, Caller::Token(_)) {
-        server.services.require_admin_token(&caller)?;
-    }
-    request.extensions_mut().insert(caller);
-    Ok(next.run(request).await)
-}
-
 /// A request in a session, from a caller that still has push rights on its cache.
-struct AuthorizedSession {
+pub(super) struct AuthorizedSession {
     caller: Caller,
     id: String,
     session: Arc<Session>,
@@ -115,7 +86,7 @@ fn check_push_right(server: &HttpServer, caller: &Caller, name: &CacheName) -> R
     Err(Failure::new(ErrorKind::Forbidden, message))
 }
 
-async fn plan(
+pub(super) async fn open_push(
     server: AppState,
     Extension(caller): Extension<Caller>,
     request: Request,
@@ -129,7 +100,7 @@ async fn plan(
 }
 
 /// Tells which paths are private, so that a push to a public cache can omit them.
-async fn query_private_paths(
+pub(super) async fn private_paths(
     server: AppState,
     caller: Extension<Caller>,
     request: Request,
@@ -148,7 +119,7 @@ async fn query_private_paths(
 
 /// Lists the pushed paths that would still be lost with this machine, and whether the servers are copying them. Users
 /// from outside the team see no member names.
-async fn check_own_copies(
+pub(super) async fn copies(
     server: AppState,
     caller: Extension<Caller>,
     request: Request,
@@ -167,7 +138,7 @@ async fn check_own_copies(
 }
 
 /// Records that the client has used paths as inputs of a build, which delays their expiry.
-async fn report_uses(
+pub(super) async fn record_uses(
     server: AppState,
     caller: Extension<Caller>,
     request: Request,
@@ -175,7 +146,7 @@ async fn report_uses(
     let uses: UsedPathsRequest = server.read_json_within(request, body_max(&server)).await?;
     check_count("list", uses.paths.len())?;
     check_push_right(&server, &caller, &uses.cache)?;
-    blocking(move || record_uses(&server.services, &caller, &uses.paths)).await?;
+    blocking(move || uses::record_uses(&server.services, &caller, &uses.paths)).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -187,7 +158,7 @@ fn check_count(request: &str, paths: usize) -> Result<(), Failure> {
     Ok(())
 }
 
-async fn close_session(
+pub(super) async fn end_session(
     server: AppState,
     in_session: AuthorizedSession,
 ) -> Result<StatusCode, Failure> {
@@ -196,12 +167,12 @@ async fn close_session(
 }
 
 #[derive(Deserialize)]
-struct MissingChunksQuery {
+pub(super) struct MissingChunksQuery {
     path: Option<StorePath>,
 }
 
 /// Replies with one bit for each chunk that the client names, which is set if the client has to upload that chunk.
-async fn missing(
+pub(super) async fn missing_chunks(
     server: AppState,
     in_session: AuthorizedSession,
     Query(MissingChunksQuery { path }): Query<MissingChunksQuery>,
@@ -222,18 +193,19 @@ async fn missing(
         (ChunkQuery::Ids(ids), None)
     };
     let services = Arc::clone(&server.services);
-    let missing =
-        blocking(move || missing_chunks(&services, &caller, &session, path.as_ref(), &query));
+    let missing = blocking(move || {
+        chunks::missing_chunks(&services, &caller, &session, path.as_ref(), &query)
+    });
     Ok(encode_bitmap(&missing.await?))
 }
 
 /// The offset of one part of a path's chunk list, which is uploaded ahead of the commit.
 #[derive(Deserialize)]
-struct ChunkListQuery {
+pub(super) struct ChunkListQuery {
     from: usize,
 }
 
-async fn put_chunk_list(
+pub(super) async fn put_chunk_list(
     server: AppState,
     AuthorizedSession { session, .. }: AuthorizedSession,
     Path((_, path)): Path<(String, String)>,
@@ -250,7 +222,7 @@ fn body_max(server: &HttpServer) -> u64 {
     server.local.config.push.body_max
 }
 
-async fn put_chunks(
+pub(super) async fn put_chunks(
     server: AppState,
     in_session: AuthorizedSession,
     request: Request,
@@ -265,7 +237,7 @@ async fn put_chunks(
     Ok(Json(ChunksReply { chunks }))
 }
 
-async fn commit(
+pub(super) async fn commit(
     server: AppState,
     in_session: AuthorizedSession,
     request: Request,

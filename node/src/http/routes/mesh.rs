@@ -1,26 +1,16 @@
 //! The route on which members connect over WebSocket. It needs no token, because the network's handshake follows.
 
-use std::sync::Arc;
-
-use axum::Router;
 use axum::extract::Request;
 use axum::response::{IntoResponse, Response};
-use axum::routing::get;
 use hyper::{StatusCode, upgrade};
 
 use crate::api::ErrorKind;
 use crate::api::failure::Failure;
-use crate::cluster::network::web::MESH_ROUTE;
 use crate::http::request::AppState;
-use crate::http::state::HttpServer;
 use crate::sys::task::spawn;
 use crate::sys::websocket::{WebSocket, accept_headers};
 
-pub(super) fn routes() -> Router<Arc<HttpServer>> {
-    Router::new().route(MESH_ROUTE, get(connect))
-}
-
-async fn connect(server: AppState, request: Request) -> Response {
+pub(super) async fn mesh(server: AppState, request: Request) -> Response {
     let is_open = server.local.config.http.public_url.is_some();
     let network = match server.services.cluster.get() {
         Some(cluster) if is_open => cluster.context.network.clone(),

@@ -1,28 +1,23 @@
 //! `/healthz`, `/readyz` and `/metrics` for monitoring, and an about page at `/`. They need no
 //! token and reveal neither cache names nor contents.
 
-use std::sync::Arc;
-
-use axum::Router;
 use axum::response::IntoResponse;
-use axum::routing::get;
 use hyper::StatusCode;
 use hyper::header::{ACCEPT, CONTENT_TYPE, HeaderMap};
 
 use crate::http::request::AppState;
-use crate::http::state::HttpServer;
 use crate::service::status::metrics::update_metrics;
 
-pub(crate) fn routes() -> Router<Arc<HttpServer>> {
-    Router::new()
-        .route("/", get(ABOUT))
-        .route("/healthz", get("ok\n"))
-        .route("/readyz", get(ready))
-        .route("/metrics", get(metrics))
+pub(super) async fn greeting() -> &'static str {
+    ABOUT
+}
+
+pub(super) async fn healthz() -> &'static str {
+    "ok\n"
 }
 
 /// A node with a full disk is still ready: it can serve local and remote paths.
-async fn ready(server: AppState) -> (StatusCode, &'static str) {
+pub(super) async fn readyz(server: AppState) -> (StatusCode, &'static str) {
     if !server.services.is_ready() {
         (StatusCode::SERVICE_UNAVAILABLE, "not ready\n")
     } else if server.local.is_full() {
@@ -32,7 +27,7 @@ async fn ready(server: AppState) -> (StatusCode, &'static str) {
     }
 }
 
-async fn metrics(server: AppState, headers: HeaderMap) -> impl IntoResponse {
+pub(super) async fn metrics(server: AppState, headers: HeaderMap) -> impl IntoResponse {
     update_metrics(&server.services).await;
     let metrics = &server.local.metrics;
     let accepted = headers.get(ACCEPT).and_then(|value| value.to_str().ok());
@@ -59,6 +54,8 @@ const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use attic_store::{Store, StoreOptions};
     use axum::extract::State;
 
@@ -68,6 +65,7 @@ mod tests {
     use crate::caches::CacheRegistry;
     use crate::config::data_dir::DataDir;
     use crate::config::{Config, ConfigSources};
+    use crate::http::state::HttpServer;
     use crate::service::Services;
 
     #[tokio::test]
@@ -87,7 +85,7 @@ mod tests {
             },
             TokenStore::open(data.tokens()).unwrap(),
         ));
-        let status = async || ready(State(HttpServer::new(&services))).await.0;
+        let status = async || readyz(State(HttpServer::new(&services))).await.0;
         services.addresses.set(vec!["somewhere".into()]).unwrap();
         assert_eq!(status().await, StatusCode::SERVICE_UNAVAILABLE);
         services.set_running(true);

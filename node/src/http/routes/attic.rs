@@ -5,13 +5,11 @@
 
 use std::collections::BTreeSet;
 use std::io::Read;
-use std::sync::Arc;
 
 use attic_store::{NarHash, PathInfo, PublicKey, SecretKey, StoreDir, StorePath, StorePathHash};
 use axum::extract::{Path, Request};
 use axum::response::{IntoResponse, Response};
-use axum::routing::{get, post, put};
-use axum::{Json, Router};
+use axum::{Extension, Json};
 use bytes::Buf;
 use hyper::header::{HOST, HeaderMap};
 use serde::{Deserialize, Serialize};
@@ -23,27 +21,15 @@ use crate::api::{CachePatch, CacheView, ErrorKind, RetentionPeriod};
 use crate::auth::Caller;
 use crate::caches::settings::CacheSettings;
 use crate::http::ingest::content_length;
-use crate::http::request::{AppState, authenticate, parse_name};
+use crate::http::request::{AppState, parse_name};
 use crate::http::state::HttpServer;
 use crate::service::caches::manage::{create_cache, destroy_cache, patch_cache, replace_key};
 use crate::service::push::attic::{AtticUpload, find_missing};
 use crate::service::push::{Push, acquire};
 use crate::sys::task::blocking;
 
-/// The routes, below the prefix of the API.
-pub(crate) fn routes() -> Router<Arc<HttpServer>> {
-    Router::new()
-        .route("/get-missing-paths", post(missing_paths))
-        .route("/upload-path", put(upload_path))
-        .route(
-            "/cache-config/{cache}",
-            get(show).post(create).patch(configure).delete(destroy),
-        )
-        .fallback(async || Failure::new(ErrorKind::NotFound, "no such route"))
-}
-
 /// A failure that is sent with attic's error names.
-struct AtticFailure(Failure);
+pub(super) struct AtticFailure(Failure);
 
 impl<E: Into<Failure>> From<E> for AtticFailure {
     fn from(error: E) -> Self {
@@ -95,10 +81,10 @@ fn access_denied(rights: &Rights) -> Failure {
     }
 }
 
-/// Returns the authenticated caller. Others are refused before their body is read.
-fn require_authentication(server: &HttpServer, headers: &HeaderMap) -> Result<Caller, Failure> {
-    match authenticate(server, headers) {
-        caller @ (Caller::Admin | Caller::Token(_)) => Ok(caller),
+/// Refuses a caller without a token before its body is read.
+fn require_authentication(caller: &Caller) -> Result<(), Failure> {
+    match caller {
+        Caller::Admin | Caller::Token(_) => Ok(()),
         Caller::Anonymous | Caller::Invalid(_) => Err(access_denied(&Rights::NONE)),
     }
 }
@@ -109,8 +95,12 @@ struct MissingPathsRequest {
     store_path_hashes: BTreeSet<StorePathHash>,
 }
 
-async fn missing_paths(server: AppState, request: Request) -> Result<Json<Value>, AtticFailure> {
-    let caller = require_authentication(&server, request.headers())?;
+pub(super) async fn missing_paths(
+    server: AppState,
+    Extension(caller): Extension<Caller>,
+    request: Request,
+) -> Result<Json<Value>, AtticFailure> {
+    require_authentication(&caller)?;
     let query: MissingPathsRequest = server.read_json_within(request, MISSING_LEN_MAX).await?;
     check(&server, &caller, &query.cache, |rights| rights.push)?;
     let push = Push::new(&server.services, caller, server.cache(&query.cache)?);
@@ -133,18 +123,19 @@ struct UploadedPath {
 }
 
 #[derive(Serialize)]
-struct UploadReply {
+pub(super) struct UploadReply {
     kind: &'static str,
     file_size: u64,
     /// Fraction of the NAR's bytes that were already stored.
     frac_deduplicated: f64,
 }
 
-async fn upload_path(
+pub(super) async fn upload_path(
     server: AppState,
+    Extension(caller): Extension<Caller>,
     request: Request,
 ) -> Result<Json<UploadReply>, AtticFailure> {
-    let caller = require_authentication(&server, request.headers())?;
+    require_authentication(&caller)?;
     let (head, body) = request.into_parts();
     let (in_header, preamble_len) = read_upload_headers(&head.headers)?;
     let nar_size_max = server.local.config.store.nar_size_max;
@@ -298,7 +289,11 @@ impl CacheConfigReply {
 }
 
 /// Serves a cache's configuration, also under its older URL `/<cache>/attic-cache-info`.
-pub(super) async fn show(server: AppState, name: Path<String>, headers: HeaderMap) -> Response {
+pub(in crate::http) async fn cache_config(
+    server: AppState,
+    name: Path<String>,
+    headers: HeaderMap,
+) -> Response {
     config(&server, &name, &headers).map(Json).into_response()
 }
 
@@ -386,12 +381,12 @@ impl CacheSettingsRequest {
     }
 }
 
-async fn create(
+pub(super) async fn create_config(
     server: AppState,
+    Extension(caller): Extension<Caller>,
     name: Path<String>,
     request: Request,
 ) -> Result<(), AtticFailure> {
-    let caller = authenticate(&server, request.headers());
     let rights = server.services.rights(&caller, &name);
     if !rights.create {
         return Err(access_denied(&rights).into());
@@ -410,12 +405,12 @@ async fn create(
     }
 }
 
-async fn configure(
+pub(super) async fn patch_config(
     server: AppState,
+    Extension(caller): Extension<Caller>,
     name: Path<String>,
     request: Request,
 ) -> Result<(), AtticFailure> {
-    let caller = authenticate(&server, request.headers());
     check(&server, &caller, &name, |rights| rights.configure)?;
     let mut settings: CacheSettingsRequest = server.read_json(request).await?;
     match settings.retention_period {
@@ -445,12 +440,11 @@ async fn configure(
     .await
 }
 
-async fn destroy(
+pub(super) async fn destroy_config(
     server: AppState,
+    Extension(caller): Extension<Caller>,
     name: Path<String>,
-    request: Request,
 ) -> Result<(), AtticFailure> {
-    let caller = authenticate(&server, request.headers());
     check(&server, &caller, &name, |rights| rights.destroy)?;
     let name = parse_name(&name)?;
     blocking(move || destroy_cache(&server.services, &name)).await?;
