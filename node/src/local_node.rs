@@ -31,6 +31,7 @@ use crate::metrics::Metrics;
 use crate::nix_store::LocalNixStore;
 use crate::sys::file::{FileError, FileSecrecy, read_list, replace_file};
 use crate::sys::log::chain;
+use crate::sys::task::blocking;
 
 pub(crate) mod attachments;
 pub(crate) mod delta_base;
@@ -179,6 +180,17 @@ impl LocalNode {
         self.narinfos
             .clear_if_stale(self.store.generation() + self.caches.generation());
         self.narinfos.find(key)
+    }
+
+    /// Reads from the store on a blocking thread. A failure is recorded under `object`, the kind of thing being read.
+    pub(crate) async fn read_store<T: Send + 'static>(
+        &self,
+        object: &'static str,
+        read: impl FnOnce(&Store) -> Result<T, StoreError> + Send + 'static,
+    ) -> Result<T, StoreError> {
+        let store = self.store.clone();
+        let outcome = blocking(move || read(&store)).await;
+        outcome.inspect_err(|error| self.record_read_error(object, error))
     }
 
     pub(crate) fn record_read_error(&self, what: &'static str, error: &StoreError) {

@@ -63,6 +63,7 @@ pub(crate) mod peer_requests;
 pub mod prerequisites;
 pub(crate) mod push;
 pub(crate) mod reactor;
+pub(crate) mod read;
 pub(crate) mod savings;
 pub(crate) mod state;
 pub(crate) mod status;

@@ -5,8 +5,8 @@
 
 use std::sync::Arc;
 
+use attic_store::StorePathHash;
 use attic_store::narinfo::Compression;
-use attic_store::{NarHash, StorePathHash};
 use hyper::http::request::Parts;
 use hyper::{Method, Response};
 
@@ -18,7 +18,7 @@ use crate::http::headers::{NAR_TYPE, object_response};
 use crate::http::nar;
 use crate::http::recompress::recompressed_response;
 use crate::http::state::HttpServer;
-use crate::service::caches::attic_nars::find_stored;
+use crate::service::read::nar::find_attic_nar;
 
 /// Serves a path's NAR under attic's URL for it.
 pub(super) async fn get_by_attic_url(
@@ -27,7 +27,7 @@ pub(super) async fn get_by_attic_url(
     path: StorePathHash,
     head: &Parts,
 ) -> Response<Body> {
-    let Some((nar, compression)) = find_attic_nar(server, &cache, path).await else {
+    let Some((nar, compression)) = find_attic_nar(&server.services, &cache, path).await else {
         return not_found();
     };
     let suffix = match compression {
@@ -44,20 +44,4 @@ pub(super) async fn get_by_attic_url(
     let hash = *nar.as_bytes();
     let file = NarFileName { hash, suffix };
     nar::get(server, cache, file, Some(path), head).await
-}
-
-/// Finds a path's NAR and how attic compressed it: as recorded by its import, or else zstd. A path that is
-/// not stored here is looked up among those that other members have published in the cache.
-async fn find_attic_nar(
-    server: &HttpServer,
-    cache: &Arc<Cache>,
-    path: StorePathHash,
-) -> Option<(NarHash, Compression)> {
-    let name = cache.name.clone();
-    let stored = server.read("nar", move |store| find_stored(store, &name, &path));
-    if let Some(found) = stored.await.ok()? {
-        return Some(found);
-    }
-    let remote = server.services.resolver.published_path(cache, path).await?;
-    Some((remote.info.nar_hash, Compression::Zstd))
 }

@@ -26,7 +26,7 @@ pub(super) async fn recompressed_response(
     compression: Compression,
 ) -> Option<Response<Body>> {
     let permit = Arc::clone(&server.recompressions).acquire_owned().await;
-    let opened = server.read("nar", move |store| {
+    let opened = server.local.read_store("nar", move |store| {
         Ok(store.open_nar(&nar)?.map(|nar| {
             let blocks = nar.plain(0..nar.row().nar_size);
             let current = Bytes::new();

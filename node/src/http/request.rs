@@ -11,10 +11,10 @@ use hyper::StatusCode;
 use hyper::header::{AUTHORIZATION, HeaderMap, HeaderValue};
 use serde::de::DeserializeOwned;
 
+use crate::api::ErrorKind;
 use crate::api::caveats::{Caveat, WithCaveats};
 use crate::api::failure::Failure;
 use crate::api::rights::Rights;
-use crate::api::{ErrorKind, is_first_cache};
 use crate::auth::Caller;
 use crate::caches::Cache;
 use crate::http::client::is_exposed;
@@ -70,14 +70,9 @@ impl HttpServer {
         cache.is_some_and(|cache| cache.settings.public && !self.is_guarded(&cache, headers))
     }
 
-    /// Whether a request needs a token although the cache is public. Nobody has asked for the first cache to be
-    /// public, so https and proxies open it only if the configuration says so.
+    /// Whether a request needs a token although the cache is public.
     pub(super) fn is_guarded(&self, cache: &Cache, headers: &HeaderMap) -> bool {
-        let mut tables = self.local.config.caches.iter();
-        cache.settings.public
-            && is_first_cache(cache.original_name())
-            && is_exposed(headers)
-            && !tables.any(|table| table.name == cache.name && table.public == Some(true))
+        is_exposed(headers) && self.services.is_closed_to_outside(cache)
     }
 
     /// Returns the rights that a request's token has on a cache.

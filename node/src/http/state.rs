@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use attic_store::{BLOCK_LEN, Store, StoreError, StorePathHash};
+use attic_store::{BLOCK_LEN, StorePathHash};
 use tokio::sync::Semaphore;
 
 use crate::api::diagnosis::MissReason;
@@ -13,7 +13,6 @@ use crate::http::refused::FullDiskRefusals;
 use crate::local_node::LocalNode;
 use crate::metrics::{Origin, Route};
 use crate::service::Services;
-use crate::sys::task::blocking;
 
 pub(crate) struct HttpServer {
     pub(crate) local: Arc<LocalNode>,
@@ -77,17 +76,6 @@ impl HttpServer {
     pub(crate) fn block_len(&self) -> usize {
         let bodies = self.nar_bodies.load(Ordering::Relaxed).max(1);
         (BLOCK_BUDGET_BYTES / bodies).clamp(BLOCK_LEN_MIN, BLOCK_LEN)
-    }
-
-    /// Reads from the store on a blocking thread. A failure is recorded under `object`, the kind of thing being read.
-    pub(super) async fn read<T: Send + 'static>(
-        &self,
-        object: &'static str,
-        read: impl FnOnce(&Store) -> Result<T, StoreError> + Send + 'static,
-    ) -> Result<T, StoreError> {
-        let store = self.local.store.clone();
-        let outcome = blocking(move || read(&store)).await;
-        outcome.inspect_err(|error| self.local.record_read_error(object, error))
     }
 
     pub(super) fn count_sent(&self, origin: Origin, block: &[u8]) {

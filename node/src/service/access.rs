@@ -5,9 +5,9 @@ use std::sync::Arc;
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_store::CacheName;
 
-use crate::api::ErrorKind;
 use crate::api::failure::Failure;
 use crate::api::rights::Rights;
+use crate::api::{ErrorKind, is_first_cache};
 use crate::auth::Caller;
 use crate::auth::token::{AuthToken, TokenError, TokenIssuer};
 use crate::auth::token_store::{revocation_covers, revocation_ids, subject_id};
@@ -60,6 +60,15 @@ impl Services {
     /// Whether the caller may learn what a cache contains: it is public, or the caller has the right to pull.
     pub(crate) fn may_read(&self, caller: &Caller, cache: &Cache) -> bool {
         cache.settings.public || self.rights(caller, cache.name.as_str()).pull
+    }
+
+    /// Whether a public cache needs a token over https and through proxies. Nobody has asked for the first cache to be
+    /// public, so it is open there only if the configuration says so.
+    pub(crate) fn is_closed_to_outside(&self, cache: &Cache) -> bool {
+        let mut tables = self.local.config.caches.iter();
+        cache.settings.public
+            && is_first_cache(cache.original_name())
+            && !tables.any(|table| table.name == cache.name && table.public == Some(true))
     }
 
     pub(crate) fn count_refused_read(&self, cache: &CacheName) {

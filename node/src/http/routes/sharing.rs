@@ -12,13 +12,12 @@ use hyper::StatusCode;
 
 use crate::api::ErrorKind;
 use crate::api::failure::Failure;
-use crate::api::sharing::{
-    PRIVATE_KEYS_MAX, PrivateBuildReservation, SharingStatus, UnofferedReference,
-};
+use crate::api::sharing::{PrivateBuildReservation, SharingStatus, UnofferedReference};
 use crate::auth::Caller;
 use crate::auto_push::queue::reservations::ExecReservations;
 use crate::http::request::{ApiResult, AppState};
 use crate::service::push::own_builds::find_kept_local;
+use crate::service::push::private;
 use crate::service::status::overview::redact_sharing;
 use crate::sys::task::blocking;
 
@@ -36,47 +35,23 @@ pub(super) async fn reserve(server: AppState, request: Request) -> Result<Status
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Marks paths as private, to keep them out of public caches. A guest may name only paths that are in the Nix store, so
-/// that it cannot fill the node's memory.
 pub(super) async fn remember_private(
     server: AppState,
     caller: Extension<Caller>,
     request: Request,
 ) -> Result<StatusCode, Failure> {
-    let mut hashes: Vec<StorePathHash> = server.read_json(request).await?;
-    blocking(move || {
-        if *caller != Caller::Admin {
-            let valid = server.local.nix_store.valid_among(&hashes);
-            hashes = valid.iter().map(|info| *info.path.hash()).collect();
-        }
-        let history = &server.local.caches.private_history;
-        history
-            .remember_own_paths(&hashes)
-            .map_err(Failure::internal)?;
-        Ok(StatusCode::NO_CONTENT)
-    })
-    .await
+    let hashes = server.read_json(request).await?;
+    blocking(move || private::remember_paths(&server.services, &caller, hashes)).await?;
+    Ok(StatusCode::NO_CONTENT)
 }
 
-/// Marks the paths that these keys have signed as private.
 pub(super) async fn remember_private_keys(
     server: AppState,
     request: Request,
 ) -> Result<StatusCode, Failure> {
     let keys: Vec<PublicKey> = server.read_json(request).await?;
-    blocking(move || {
-        let caches = &server.local.caches;
-        if caches.count_foreign_keys() + keys.len() > PRIVATE_KEYS_MAX {
-            return Err(conflict(format!(
-                "the node records at most {PRIVATE_KEYS_MAX} keys of private caches"
-            )));
-        }
-        caches
-            .remember_foreign_keys(&keys)
-            .map_err(Failure::internal)?;
-        Ok(StatusCode::NO_CONTENT)
-    })
-    .await
+    blocking(move || private::remember_keys(&server.services, &keys)).await?;
+    Ok(StatusCode::NO_CONTENT)
 }
 
 pub(super) async fn stayed_builds(server: AppState) -> Json<BTreeSet<StorePathHash>> {

@@ -7,9 +7,11 @@ use std::collections::BTreeMap;
 use std::mem;
 use std::sync::Arc;
 
-use attic_store::{PathInfo, StorePathHash};
+use attic_store::{PathInfo, PublicKey, StorePathHash};
 
-use crate::api::{PrivatePathsQuery, PrivatePathsReport};
+use crate::api::failure::Failure;
+use crate::api::sharing::PRIVATE_KEYS_MAX;
+use crate::api::{ErrorKind, PrivatePathsQuery, PrivatePathsReport};
 use crate::auth::Caller;
 use crate::caches::Cache;
 use crate::caches::audience::{
@@ -30,6 +32,35 @@ pub(super) fn needs_check(services: &Services, caller: &Caller, cache: &Cache) -
     }
     let privacy = services.local.privacy.now();
     privacy.has_private_caches() || privacy.unknown_cause.is_some()
+}
+
+/// Marks paths as private, to keep them out of public caches. A guest may name only paths that are in the Nix store, so
+/// that it cannot fill the node's memory. Blocks.
+pub(crate) fn remember_paths(
+    services: &Services,
+    caller: &Caller,
+    mut hashes: Vec<StorePathHash>,
+) -> Result<(), Failure> {
+    if *caller != Caller::Admin {
+        let valid = services.local.nix_store.valid_among(&hashes);
+        hashes = valid.iter().map(|info| *info.path.hash()).collect();
+    }
+    let history = &services.local.caches.private_history;
+    history
+        .remember_own_paths(&hashes)
+        .map_err(Failure::internal)
+}
+
+/// Marks the paths that these keys have signed as private. Blocks.
+pub(crate) fn remember_keys(services: &Services, keys: &[PublicKey]) -> Result<(), Failure> {
+    let caches = &services.local.caches;
+    if caches.count_foreign_keys() + keys.len() > PRIVATE_KEYS_MAX {
+        let message = format!("the node records at most {PRIVATE_KEYS_MAX} keys of private caches");
+        return Err(Failure::new(ErrorKind::Conflict, message));
+    }
+    caches
+        .remember_foreign_keys(keys)
+        .map_err(Failure::internal)
 }
 
 /// Finds the paths that are private, and those that may be. Queries members if this node cannot decide.

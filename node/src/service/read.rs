@@ -1,0 +1,5 @@
+//! Decides what a reader of a cache gets, and from which source. The HTTP server only renders the result.
+
+pub(crate) mod nar;
+pub(crate) mod narinfo;
+pub(crate) mod object;
