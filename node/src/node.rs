@@ -140,7 +140,7 @@ impl Node {
         let connections_max = http.connections_max.min(connection_limit(open_files));
         // The listeners open before `resume` has loaded the cluster's state. Until then, the lock keeps commands like
         // `join` from mistaking this member for a lone node, and `set_starting` makes requests wait a few seconds.
-        let membership = services.membership.lock().await;
+        let membership = services.membership.change.lock().await;
         services.set_starting();
         let server = HttpServer::new(&services);
         let endpoint = |socket, tls| HttpEndpoint::new(&server, socket, tls);
@@ -226,7 +226,7 @@ impl Node {
         // The address file goes first: once the port is closed, another process may take it and get admin tokens.
         let address_removed = remove_file(&self.data.address());
         self.services.set_running(false);
-        self.services.end_join_waits();
+        self.services.membership.end_join_waits();
         self.services.resolver.upstreams.close();
         self.services.resolver.downloads.close();
         // Fails only if all receivers have already stopped.

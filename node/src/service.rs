@@ -3,7 +3,7 @@
 //! This is the only layer that combines caches, tokens, the cluster, background jobs and sources.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
@@ -12,9 +12,6 @@ use attic_p2p::ids::CacheId;
 use attic_p2p::record::PathRecord;
 use attic_store::record::Pin;
 use attic_store::{CacheName, Store, StoreError, StorePathHash};
-use parking_lot::Mutex;
-use tokio::sync::OwnedMutexGuard;
-use tokio_util::sync::CancellationToken;
 
 use crate::api::ErrorKind;
 use crate::api::builds::BuildsStatus;
@@ -22,7 +19,6 @@ use crate::api::failure::Failure;
 use crate::api::sharing::{KEYLESS_BUILDS, ShareChange, SharingStatus};
 use crate::auth::Authenticator;
 use crate::auth::oidc::OidcProviders;
-use crate::auth::pushers::SubjectPushLog;
 use crate::auth::token_store::TokenStore;
 use crate::caches::announce::ClusterPublishing;
 use crate::caches::{Cache, CacheRegistry, SharedCache};
@@ -39,16 +35,11 @@ use crate::jobs::context::JobContext;
 use crate::local_node::LocalNode;
 use crate::metrics::Metrics;
 use crate::service::cluster::Cluster;
-use crate::service::state::attic_plans::AtticPlans;
-use crate::service::state::fetches::RecentFetches;
-use crate::service::state::gc_preview::GcPreviewRunner;
-use crate::service::state::health_reports::PeerHealthReports;
-use crate::service::state::log_waits::LogStallTracker;
-use crate::service::state::probes::HealthProbes;
-use crate::service::state::progress::ProgressBoard;
-use crate::service::state::push_sessions::PushSessionTable;
-use crate::service::state::recent_pushes::RecentPushes;
-use crate::service::state::upstream_downloads::UpstreamCopyQueue;
+use crate::service::members::state::MembershipChanges;
+use crate::service::push::state::PushState;
+use crate::service::read::upstream_downloads::UpstreamCopyQueue;
+use crate::service::savings::fetches::RecentFetches;
+use crate::service::status::state::StatusState;
 use crate::sys::clock::unix_now;
 use crate::sys::task::blocking;
 use crate::sys::worker::WorkerFailures;
@@ -65,7 +56,6 @@ pub(crate) mod push;
 pub(crate) mod reactor;
 pub(crate) mod read;
 pub(crate) mod savings;
-pub(crate) mod state;
 pub(crate) mod status;
 pub(crate) mod tokens;
 
@@ -75,32 +65,17 @@ pub(crate) struct Services {
     pub(crate) jobs: Arc<JobContext>,
     pub(crate) cluster: ClusterSlot<Arc<Cluster>>,
     pub(crate) resolver: Arc<PathResolver>,
+    pub(crate) pushes: PushState,
+    pub(crate) membership: MembershipChanges,
+    pub(crate) status: StatusState,
     pub(crate) fetch_ahead: Prefetcher,
     pub(crate) worker_failures: WorkerFailures,
     pub(crate) bucket_checker: Arc<BucketChecker>,
-    pub(crate) progress: ProgressBoard,
-    recent_pushes: RecentPushes,
     pub(crate) fetches: RecentFetches,
-    health_reports: PeerHealthReports,
-    probes: HealthProbes,
-    /// Detects that writing this node's log, or fetching another member's, makes no progress.
-    log_stalls: Mutex<LogStallTracker>,
-    pub(crate) gc_preview: Arc<GcPreviewRunner>,
     pub(crate) upstream_downloads: Arc<UpstreamCopyQueue>,
-    pub(crate) sessions: PushSessionTable,
-    attic_plans: AtticPlans,
     pub(crate) authenticator: Authenticator,
     pub(crate) tokens: TokenStore,
     pub(crate) oidc_providers: OidcProviders,
-    pub(crate) push_log: SubjectPushLog,
-    /// Held while the node enters or leaves a cluster.
-    pub(crate) membership: Arc<tokio::sync::Mutex<()>>,
-    /// Cancelled to end the waits of all joins that have begun so far.
-    join_waits: Mutex<CancellationToken>,
-    /// Why parts of the configuration are not applied yet.
-    unapplied: Mutex<Vec<String>>,
-    /// For each public cache, the reads over https or through a proxy that were refused for lack of a token.
-    refused_reads: Mutex<BTreeMap<CacheName, u64>>,
     pub(crate) started_at: u64,
     /// The addresses on which the node listens, set once they are bound.
     pub(crate) addresses: OnceLock<Vec<String>>,
@@ -132,7 +107,9 @@ impl Services {
         });
         let jobs = Arc::new(JobContext::new(Arc::clone(&local)));
         Self {
-            gc_preview: Arc::new(GcPreviewRunner::new(Arc::clone(&jobs))),
+            pushes: PushState::new(&local),
+            membership: MembershipChanges::default(),
+            status: StatusState::new(&jobs),
             jobs,
             cluster: ClusterSlot::default(),
             fetch_ahead: Prefetcher::new(Arc::clone(&resolver)),
@@ -140,22 +117,10 @@ impl Services {
             upstream_downloads: Arc::new(UpstreamCopyQueue::new(Arc::clone(&resolver))),
             resolver,
             bucket_checker: Arc::new(BucketChecker::new(Arc::clone(&local))),
-            progress: ProgressBoard::default(),
-            recent_pushes: RecentPushes::default(),
             fetches: RecentFetches::new(),
-            health_reports: PeerHealthReports::default(),
-            probes: HealthProbes::default(),
-            log_stalls: Mutex::default(),
-            sessions: PushSessionTable::new(config.push.sessions_max, config.push.session_idle),
-            attic_plans: AtticPlans::default(),
             authenticator,
             tokens,
             oidc_providers: OidcProviders::new(&config.oidc, config.proxies()),
-            push_log: SubjectPushLog::new(local.data.pushers()),
-            membership: Arc::default(),
-            join_waits: Mutex::default(),
-            unapplied: Mutex::default(),
-            refused_reads: Mutex::default(),
             started_at: unix_now(),
             addresses: OnceLock::new(),
             running: AtomicBool::new(false),
@@ -269,18 +234,6 @@ impl Services {
     /// `/readyz` fails unless this is set.
     pub(crate) fn set_running(&self, is_running: bool) {
         self.running.store(is_running, Ordering::Release);
-    }
-
-    /// Cancels the joins that wait for a member to dial them. Such a join holds `membership` even when its client is
-    /// gone, and must yield to a later command or to the shutdown.
-    pub(crate) fn end_join_waits(&self) {
-        std::mem::take(&mut *self.join_waits.lock()).cancel();
-    }
-
-    /// Locks `membership` for a command that takes this node into a cluster, after cancelling any join that only waits.
-    pub(crate) async fn preempt_membership(&self) -> OwnedMutexGuard<()> {
-        self.end_join_waits();
-        Arc::clone(&self.membership).lock_owned().await
     }
 
     /// Runs `work` on a blocking thread. Dropping the future does not stop it.

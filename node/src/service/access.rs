@@ -72,7 +72,12 @@ impl Services {
     }
 
     pub(crate) fn count_refused_read(&self, cache: &CacheName) {
-        *self.refused_reads.lock().entry(cache.clone()).or_default() += 1;
+        *self
+            .status
+            .refused_reads
+            .lock()
+            .entry(cache.clone())
+            .or_default() += 1;
     }
 
     fn other_issuers(&self, token: &AuthToken) -> impl Iterator<Item = NodeId> {

@@ -10,4 +10,5 @@ pub(crate) mod manage;
 pub(crate) mod pinning;
 pub(crate) mod pushed_by;
 pub(crate) mod pushers;
+pub(crate) mod recent_pushes;
 pub(crate) mod remove;

@@ -39,10 +39,12 @@ use crate::serve_peers::chunks::{ChunkServerHandle, ChunkServerParts};
 use crate::serve_peers::deltas::DeltaEncoder;
 use crate::serve_peers::nix_store::{NixStoreProvider, OfferAnnouncer};
 use crate::serve_peers::upstream::UpstreamProvider;
-use crate::service::state::join_state::{CacheNameChanges, JoinState};
+use crate::service::cluster::join_state::{CacheNameChanges, JoinState};
 use crate::sys::task::blocking;
 
+pub(crate) mod join_state;
 mod metrics;
+pub(crate) mod ticket_file;
 
 /// This node's running cluster membership: the [`Member`], and what the layers above it add.
 pub(crate) struct Cluster {

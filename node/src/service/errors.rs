@@ -14,7 +14,6 @@ use crate::cluster::log_writer::CommitError;
 use crate::cluster::membership::members::MemberAdminError;
 use crate::cluster::replica::change_error::LogChangeError;
 use crate::service::cluster::Cluster;
-use crate::service::state::push_sessions::SessionError;
 
 impl From<CacheError> for Failure {
     fn from(error: CacheError) -> Self {
@@ -104,17 +103,6 @@ impl From<PublishError> for Failure {
             | PublishError::Unsigned(_)
             | PublishError::TooManySignatures(_)
             | PublishError::Duplicate => Self::bad_request(error),
-        }
-    }
-}
-
-impl From<SessionError> for Failure {
-    fn from(error: SessionError) -> Self {
-        match error {
-            SessionError::Unknown => Self::new(ErrorKind::NotFound, error),
-            SessionError::Busy(_) | SessionError::TooManyIds => Self::new(ErrorKind::Busy, error),
-            SessionError::Full | SessionError::ListsFull => Self::new(ErrorKind::TooLarge, error),
-            SessionError::Gap(_) => Self::new(ErrorKind::Conflict, error),
         }
     }
 }

@@ -27,6 +27,7 @@ use crate::sys::clock::unix_now;
 use crate::sys::task::blocking;
 
 pub(crate) mod attic;
+pub(crate) mod attic_plans;
 pub(crate) mod blocker;
 pub(crate) mod chunks;
 pub(crate) mod commit;
@@ -38,8 +39,10 @@ mod references;
 mod renew;
 pub(crate) mod servers;
 pub(crate) mod session_reaper;
+pub(crate) mod sessions;
 pub(crate) mod sign_for_peer;
 pub(crate) mod signing;
+pub(crate) mod state;
 pub(crate) mod upload;
 pub(crate) mod uses;
 
@@ -152,7 +155,7 @@ impl Push {
             return Publication { nar_sizes, state };
         }
         for info in &infos {
-            services.recent_pushes.record(cache, *info.path.hash());
+            services.pushes.recent.record(cache, *info.path.hash());
         }
         let signing = services.as_shared(cache).and_then(|(shared, cluster)| {
             RemoteSigningJob::if_needed(caller, shared, cluster, &infos, arrival, attribution)

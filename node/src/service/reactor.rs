@@ -182,7 +182,7 @@ fn add_to_recent_pushes(services: &Services, changes: &[DirectoryChange]) {
         if let DirectoryChange::Path { cache, hash } = change
             && let Some(cache) = services.local.caches.find_shared(cache)
         {
-            services.recent_pushes.record(&cache, *hash);
+            services.pushes.recent.record(&cache, *hash);
         }
     }
 }

@@ -11,9 +11,11 @@ use crate::api::path_filter::UpstreamKeys;
 use crate::caches::{Cache, samples};
 use crate::metrics::Origin;
 use crate::service::Services;
-use crate::service::state::fetches::{ClientIp, CountedInSavings};
+use crate::service::savings::fetches::{ClientIp, CountedInSavings};
 use crate::sys::clock::unix_now;
 use crate::sys::task::spawn;
+
+pub(crate) mod fetches;
 
 /// A response to Nix that ends with the last byte of a NAR. It adds to the savings once it is complete.
 pub(crate) struct TrackedFetch {

@@ -4,8 +4,8 @@ use attic_p2p::record::{MemberAbilities, MemberPresence, Record};
 use serde_json::json;
 
 use crate::api::inspect::{Problem, Severity};
-use crate::service::state::probes::ProbeFreshness;
 use crate::service::status::overview::node_status;
+use crate::service::status::probes::ProbeFreshness;
 use crate::tests::lifetimes::pair;
 use crate::tests::member::TestMember;
 use crate::tests::world::until;

@@ -16,8 +16,8 @@ use crate::caches::Cache;
 use crate::caches::publish::PathArrival;
 use crate::service::Services;
 use crate::service::push::own_builds;
-use crate::service::state::probes::ProbeFreshness;
 use crate::service::status::overview;
+use crate::service::status::probes::ProbeFreshness;
 use crate::tests::member::TestMember;
 use crate::tests::world::{noise, until};
 

@@ -35,8 +35,8 @@ use crate::service::push::own_builds::find_awaited;
 use crate::service::push::plan::plan_push;
 use crate::service::push::private::find_private;
 use crate::service::push::servers::SERVER_WAIT;
+use crate::service::push::sessions::Session;
 use crate::service::push::{Push, acquire, uses};
-use crate::service::state::push_sessions::Session;
 use crate::service::status::diagnosis::is_outsider;
 use crate::sys::pipe::BodyReader;
 use crate::sys::task::blocking;
@@ -64,7 +64,7 @@ impl FromRequestParts<Arc<HttpServer>> for AuthorizedSession {
             .find(|(name, _)| *name == "session")
             .map_or("", |(_, id)| id)
             .to_owned();
-        let session = server.services.sessions.find(&id, Instant::now())?;
+        let session = server.services.pushes.sessions.find(&id, Instant::now())?;
         check_push_right(server, &caller, &session.cache)?;
         Ok(Self {
             caller,
@@ -162,7 +162,7 @@ pub(super) async fn end_session(
     server: AppState,
     in_session: AuthorizedSession,
 ) -> Result<StatusCode, Failure> {
-    server.services.sessions.close(&in_session.id)?;
+    server.services.pushes.sessions.close(&in_session.id)?;
     Ok(StatusCode::NO_CONTENT)
 }
 

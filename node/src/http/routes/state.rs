@@ -17,7 +17,7 @@ use crate::fetch::resolve::ClientLocation;
 use crate::http::client::{client_location, is_exposed};
 use crate::http::request::{ApiResult, AppState};
 use crate::service::caches::{browse, maintenance};
-use crate::service::state::probes::ProbeFreshness;
+use crate::service::status::probes::ProbeFreshness;
 use crate::service::status::public_url::check_public_url;
 use crate::service::status::{about, overview, usage};
 use crate::sys::clock::unix_now;
@@ -131,7 +131,7 @@ pub(super) async fn gc_status(server: AppState) -> Json<GcStatus> {
 }
 
 pub(super) async fn next_collection(server: AppState) -> ApiResult<GcReply> {
-    server.services.gc_preview.get().await.map(Json)
+    server.services.status.gc_preview.get().await.map(Json)
 }
 
 pub(super) async fn gc(server: AppState, request: Request) -> ApiResult<GcReply> {
@@ -145,5 +145,5 @@ pub(super) async fn verify(server: AppState, request: Request) -> ApiResult<Veri
 }
 
 pub(super) async fn operation_progress(server: AppState) -> Json<OperationProgress> {
-    Json(server.services.progress.now())
+    Json(server.services.membership.progress.now())
 }

@@ -19,7 +19,7 @@ use crate::caches::contents::{CachedPath, closure};
 use crate::service::Services;
 use crate::service::caches::lifetime;
 use crate::service::caches::listing::PathLister;
-use crate::service::state::recent_pushes::LISTED_MAX;
+use crate::service::caches::recent_pushes::LISTED_MAX;
 
 /// Returns a page of the paths that match `query`: a store path, its hash, or words of its name and its short hash.
 pub(crate) fn search(
@@ -172,7 +172,7 @@ pub(crate) fn find_same_name(
 
 /// Lists the latest pushes that the caller may see, without the paths that were refused or removed since.
 pub(crate) fn recent_pushes(services: &Services, caller: &Caller) -> Vec<RecentPush> {
-    let pushes = services.recent_pushes.0.lock().clone();
+    let pushes = services.pushes.recent.0.lock().clone();
     let caches = services.local.caches.snapshot();
     let visible = pushes.into_iter().filter_map(|(id, hash, at)| {
         let cache = caches.values().find(|cache| {

@@ -33,7 +33,10 @@ pub(crate) async fn gc(services: &Arc<Services>, request: GcRequest) -> Result<G
     let (mut reply, expired) = collect::run_collection(&services.jobs, options, false).await?;
     // `status` previews the next collection without `full`. A dry run gives that preview, and a real run outdates it.
     if !(dry_run && full) {
-        services.gc_preview.set(dry_run.then(|| reply.clone()));
+        services
+            .status
+            .gc_preview
+            .set(dry_run.then(|| reply.clone()));
     }
     let cluster = services.cluster.get();
     if let Some(keeper) = cluster.as_ref().and_then(|cluster| cluster.keeper()) {
@@ -62,7 +65,10 @@ pub(crate) async fn verify(services: &Arc<Services>, repair: bool) -> Result<Ver
     let verify = move |services: &Arc<Services>| {
         let local = &services.local;
         let options = VerifyOptions { repair };
-        let step = services.progress.begin("Checking packs and NARs");
+        let step = services
+            .membership
+            .progress
+            .begin("Checking packs and NARs");
         let mut progress = |at: VerifyProgress| step.set_progress(at.done, at.total);
         local.store.verify(&options, &mut progress)
     };

@@ -55,16 +55,16 @@ impl Services {
             return Ok(());
         }
         let by = token.subject.as_deref().unwrap_or_default();
-        let recorded = self.push_log.record(by, &cache.name, new);
+        let recorded = self.pushes.log.record(by, &cache.name, new);
         recorded.map_err(|error| PublishError::Pushers(Arc::new(error)))
     }
 
     /// The paths a subject pushed to a cache on this node.
     pub(crate) fn pushed_by(&self, by: &str, cache: &CacheName) -> Result<PushedPaths, StoreError> {
-        let pushed = self.push_log.pushed_by(by, cache);
+        let pushed = self.pushes.log.pushed_by(by, cache);
         pushed.map_err(|source| StoreError::Io {
             action: "read",
-            path: self.push_log.file.clone(),
+            path: self.pushes.log.file.clone(),
             source,
         })
     }
@@ -171,7 +171,7 @@ pub(crate) async fn reply_to_pushed_by(
     let cache = services.local.caches.find_shared(&cache)?;
     // `last_reply` keeps the result for the later pages, and allows one scan at a time. Waiting for it longer than the
     // requester does would be useless.
-    let lock = timeout(REQUEST_DEADLINE, services.push_log.last_reply.lock());
+    let lock = timeout(REQUEST_DEADLINE, services.pushes.log.last_reply.lock());
     let mut last = lock.await.ok()?;
     let pushed = match last.take() {
         Some((by, of, pushed)) if by == subject && of == cache.name && after.is_some() => pushed,

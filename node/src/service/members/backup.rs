@@ -115,7 +115,7 @@ async fn join_with_backup(services: &Arc<Services>, backup: &ClusterBackup) -> R
             };
             let ticket = open_ticket(&backup.key, genesis.clone(), terms, addresses.to_vec())
                 .map_err(Failure::internal)?;
-            let membership = services.preempt_membership().await;
+            let membership = services.membership.preempt().await;
             match enter(services, membership, &ticket, false, None).await {
                 Err(failure) if failure.kind == ErrorKind::NobodyReached => {
                     failures.push(failure.message)

@@ -11,8 +11,8 @@ use crate::caches::Cache;
 use crate::cluster::caches::steps::ApplyStep;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
+use crate::service::cluster::join_state::CacheNameChanges;
 use crate::service::reactor::apply_changes;
-use crate::service::state::join_state::CacheNameChanges;
 
 /// Frees the names of the cluster's caches, creates the caches, installs their keys, and reconciles the paths of
 /// detached ones. This is the last step of a join. After an error a second attempt finishes the work.

@@ -14,10 +14,10 @@ use crate::config::pasted_secrets;
 use crate::local_node::LocalNode;
 use crate::service::Services;
 use crate::service::caches::manage::{create_cache, patch_cache, replace_key};
+use crate::service::cluster::join_state::JoinState;
+use crate::service::cluster::ticket_file::{has_unused_ticket, read_ticket};
 use crate::service::errors::ticket_failure;
 use crate::service::members::joining::enter_or_wait;
-use crate::service::state::join_state::JoinState;
-use crate::service::state::ticket_file::{has_unused_ticket, read_ticket};
 use crate::sys::file::{FileSecrecy, read_secret, replace_file};
 use crate::sys::log::chain;
 use crate::sys::worker::{UNTIL_WOKEN, Worker};
@@ -66,7 +66,7 @@ impl ConfigApplier {
             // No caches are created before the join, because they would take the names of the cluster's.
             Err(cause) => ticket_faults(&cause),
             Ok(()) if is_joining() => {
-                services.unapplied.lock().clear();
+                services.membership.unapplied.lock().clear();
                 return false;
             }
             Ok(()) => services.blocking(|services| apply_caches(services)).await,
@@ -77,7 +77,7 @@ impl ConfigApplier {
     }
 
     fn report_faults(&self, faults: Vec<String>) {
-        let mut known = self.0.unapplied.lock();
+        let mut known = self.0.membership.unapplied.lock();
         for cause in faults.iter().filter(|cause| !known.contains(cause)) {
             tracing::warn!(cause, "the configuration is not applied in full");
         }

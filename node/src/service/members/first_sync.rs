@@ -19,8 +19,8 @@ use crate::cluster::paths::flush::flush;
 use crate::cluster::slot::no_cluster_failure;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
+use crate::service::cluster::join_state::{CacheNameChanges, JoinState};
 use crate::service::members::cache_names::adopt_caches;
-use crate::service::state::join_state::{CacheNameChanges, JoinState};
 use crate::sys::task::blocking;
 
 /// Runs the first sync in the background, and reports each stage in `join_state`. Retries the adoption until it works.
@@ -34,7 +34,7 @@ pub(crate) async fn run(services: Arc<Services>, cluster: Arc<Cluster>) {
     cluster.join_state.send_replace(JoinState::Adopting);
     loop {
         // The lock keeps `leave` from seeing caches that are half adopted.
-        let membership = services.membership.lock().await;
+        let membership = services.membership.change.lock().await;
         let state = match adopt_caches(&services, &cluster).await {
             Ok(changes) => JoinState::Complete(changes),
             Err(failure) => JoinState::Failing(failure.into_message()),
@@ -53,7 +53,10 @@ pub(crate) async fn wait(
     services: &Services,
     cluster: &Cluster,
 ) -> Result<Option<CacheNameChanges>, Failure> {
-    let step = services.progress.begin("Fetching the cluster's logs");
+    let step = services
+        .membership
+        .progress
+        .begin("Fetching the cluster's logs");
     let mut states = cluster.join_state.subscribe();
     let mut fetched_before = 0;
     let mut progressed_at = Instant::now();

@@ -25,11 +25,11 @@ use crate::cluster::network::web::web_connector;
 use crate::cluster::start::{StartReason, listen_addresses};
 use crate::service::Services;
 use crate::service::cluster::Cluster;
+use crate::service::cluster::join_state::CacheNameChanges;
 use crate::service::errors::ticket_failure;
 use crate::service::members::first_sync;
 use crate::service::members::former_id::renew_id;
 use crate::service::members::membership::start;
-use crate::service::state::join_state::CacheNameChanges;
 use crate::sys::log::chain;
 use crate::sys::task::{blocking, joined, spawn};
 
@@ -39,7 +39,7 @@ pub(crate) async fn join(
     request: &JoinRequest,
 ) -> Result<JoinReply, Failure> {
     let ticket = request.ticket.trim().parse().map_err(ticket_failure)?;
-    services.end_join_waits();
+    services.membership.end_join_waits();
     let JoinedCluster {
         cluster,
         admitted_by,
@@ -86,8 +86,8 @@ pub(crate) async fn enter_or_wait(
     is_temporary: bool,
     on_wait: impl FnOnce(&str),
 ) -> Result<JoinedCluster, Failure> {
-    let ended = services.join_waits.lock().clone();
-    let lock = || Arc::clone(&services.membership).lock_owned();
+    let ended = services.membership.join_waits.lock().clone();
+    let lock = || Arc::clone(&services.membership.change).lock_owned();
     let mut unreached = match enter(services, lock().await, ticket, is_temporary, None).await {
         Err(failure) if failure.kind == ErrorKind::NobodyReached => failure,
         entered => return entered,
@@ -124,7 +124,7 @@ pub(crate) async fn enter_or_wait(
     unreached.message +=
         &format!(". Or let the cluster connect to this machine while it joins: {hint}");
     on_wait(&unreached.message);
-    let _step = services.progress.begin(format!(
+    let _step = services.membership.progress.begin(format!(
         "No member answers. Waiting {} s for one to connect: {hint}",
         LISTEN_FOR.as_secs()
     ));

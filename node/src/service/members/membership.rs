@@ -47,7 +47,7 @@ pub(crate) async fn init(
     services: &Arc<Services>,
     name: Option<String>,
 ) -> Result<ClusterInitReply, Failure> {
-    let _membership = services.preempt_membership().await;
+    let _membership = services.membership.preempt().await;
     let cluster = found_cluster(services, name, |cache| cache.settings.public).await?;
     Ok(ClusterInitReply {
         cluster: cluster.id,
@@ -63,7 +63,7 @@ pub(crate) async fn leave(
     services: &Arc<Services>,
     request: LeaveRequest,
 ) -> Result<LeaveReply, Failure> {
-    let _membership = services.membership.lock().await;
+    let _membership = services.membership.change.lock().await;
     let cluster = services.require_cluster()?;
     // A joining node that may not write its log yet has announced no path, so it skips the handover, which would wait.
     if cluster.is_joining() && !cluster.context.view.is_writable() {

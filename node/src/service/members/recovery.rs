@@ -31,11 +31,11 @@ use crate::jobs::bucket::journal::{GENESIS_PREFIX, genesis_key};
 use crate::jobs::bucket::journal_logs::{decode, save_positions};
 use crate::service::Services;
 use crate::service::cluster::Cluster;
+use crate::service::cluster::join_state::CacheNameChanges;
 use crate::service::members::cache_names::adopt_caches;
 use crate::service::members::former_id::renew_id;
 use crate::service::members::membership::{require_no_cluster, start};
-use crate::service::state::join_state::CacheNameChanges;
-use crate::service::state::progress::ProgressStep;
+use crate::service::members::progress::ProgressStep;
 use crate::sys::task::blocking;
 
 /// Makes this node the first member of the cluster that the bucket's journals describe.
@@ -46,11 +46,11 @@ pub(crate) async fn rebuild(
     let key = request.cluster_key.trim().parse::<ClusterKey>();
     let key = key.map_err(|_| Failure::bad_request("this is not the key of a cluster"))?;
     let (remote, name) = services.local.bucket.get().cloned().ok_or_else(no_bucket)?;
-    let _membership = services.preempt_membership().await;
+    let _membership = services.membership.preempt().await;
     require_no_cluster(services)?;
     let genesis = find_genesis(&*remote, &name, &key, request.cluster.as_deref()).await?;
     let id = genesis.cluster_id();
-    let progress = &services.progress;
+    let progress = &services.membership.progress;
     let bucket = ClusterBucketClient::new(remote, format!("{id}/"));
     let step = progress.begin("Reading the journals");
     let JournalContents {

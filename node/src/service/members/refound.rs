@@ -25,7 +25,7 @@ pub(crate) async fn refound(
     services: &Arc<Services>,
     request: ReplaceClusterRequest,
 ) -> Result<ReplaceClusterReply, Failure> {
-    let _membership = services.membership.lock().await;
+    let _membership = services.membership.change.lock().await;
     let old = services.require_cluster()?;
     require_admin(&old)?;
     let may_miss_paths = old.context.is_keeper() || old.context.is_bucket_out_of_reach();
@@ -34,7 +34,7 @@ pub(crate) async fn refound(
             give it `[s3]`, wait until it has read the bucket, and repeat any quarantine; or give them up with --force";
         return Err(Failure::new(ErrorKind::Conflict, message));
     }
-    let step = services.progress.begin("Fetching all paths");
+    let step = services.membership.progress.begin("Fetching all paths");
     let (paths, lost) = fetch_paths(&old).await;
     if lost > 0 && !request.force {
         let message = format!(
@@ -51,7 +51,7 @@ pub(crate) async fn refound(
     let copied = member.blocking(move |member| member.applier.run_steps(&pins));
     copied.await?;
     drop(step);
-    let _step = services.progress.begin("Signing all paths");
+    let _step = services.membership.progress.begin("Signing all paths");
     let caches: BTreeSet<_> = shared.iter().map(|cache| cache.name.clone()).collect();
     let name = old.name.clone();
     let signing = caches.clone();

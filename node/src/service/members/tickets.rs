@@ -47,7 +47,7 @@ pub(crate) async fn invite(
     let cluster = match services.cluster.get() {
         Some(cluster) => cluster,
         None => {
-            let _membership = services.preempt_membership().await;
+            let _membership = services.membership.preempt().await;
             match services.cluster.get() {
                 Some(cluster) => cluster,
                 None => found_cluster(services, None, |cache| cache.settings.public).await?,

@@ -58,6 +58,7 @@ fn compare_with_cache(
         }
     }
     push.services
+        .pushes
         .attic_plans
         .record(cache, missing.clone(), skipped);
     Ok(missing)
@@ -85,6 +86,7 @@ impl AtticUpload {
             .inspect_err(|_| push.count_refused())?;
         let skipped = push
             .services
+            .pushes
             .attic_plans
             .skipped_references(&push.cache, &info);
         let push = push.relying_on(skipped);

@@ -2,7 +2,7 @@
 
 use crate::caches::Cache;
 use crate::service::Services;
-use crate::service::state::ticket_file::has_unused_ticket;
+use crate::service::cluster::ticket_file::has_unused_ticket;
 
 /// The reason why a push to a cache would not reach the other members now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

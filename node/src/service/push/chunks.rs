@@ -14,7 +14,7 @@ use crate::api::failure::Failure;
 use crate::api::wire::{CHUNK_HEADER_LEN, ChunkHeader, ChunkProof};
 use crate::auth::Caller;
 use crate::service::Services;
-use crate::service::state::push_sessions::Session;
+use crate::service::push::sessions::Session;
 use crate::sys::pipe::BodyReader;
 
 /// The chunks that a client asks about.
@@ -165,7 +165,7 @@ impl ChunkBatch {
         match services.local.store.put_frames(&session.lease, &records) {
             // Sessions that are abandoned, or have run out of space, may be keeping chunks that can go.
             Err(ImportError::Store(StoreError::NoSpace { .. }))
-                if services.sessions.evict_idle(Instant::now()) > 0 =>
+                if services.pushes.sessions.evict_idle(Instant::now()) > 0 =>
             {
                 services.local.store.put_frames(&session.lease, &records)?;
             }

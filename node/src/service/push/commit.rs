@@ -18,9 +18,9 @@ use crate::caches::publish_error::PublishError;
 use crate::service::push::chunks::{flag_if_full, must_prove};
 use crate::service::push::plan::is_unannounceable;
 use crate::service::push::quarantine::QuarantineCheck;
+use crate::service::push::sessions::Session;
+use crate::service::push::sessions::commits::CommittedPath;
 use crate::service::push::{Publication, PublicationState, Push, acquire};
-use crate::service::state::push_sessions::Session;
-use crate::service::state::push_sessions::commits::CommittedPath;
 use crate::sys::log::chain;
 use crate::sys::task::blocking;
 

@@ -167,7 +167,7 @@ pub(crate) fn find_unreplicated(
 /// and automatic pushes are off both in nix.conf and in the file `RECORD`, where `attic-node install` saves settings.
 pub(crate) fn read_queue(services: &Services) -> Arc<QueueHealth> {
     let dir = services.local.data.queue();
-    let queue = services.probes.queue_health(&dir);
+    let queue = services.status.probes.queue_health(&dir);
     let is_left_over = !queue.entries.is_empty()
         && services.local.config.is_system_service()
         && !roots::has_worker(&dir)

@@ -23,8 +23,8 @@ use crate::service::push::blocker::PushBlocker;
 use crate::service::push::chunks::{must_prove, why_full};
 use crate::service::push::own_builds::find_unreplicated;
 use crate::service::push::quarantine::QuarantineCheck;
+use crate::service::push::sessions::Session;
 use crate::service::push::{Push, acquire, private};
-use crate::service::state::push_sessions::Session;
 use crate::sys::clock::unix_now;
 use crate::sys::task::blocking;
 
@@ -304,7 +304,7 @@ fn grant_session(
     caller: &Caller,
     opened: Option<&str>,
 ) -> Result<(Arc<Session>, SessionGrant), Failure> {
-    let sessions = &services.sessions;
+    let sessions = &services.pushes.sessions;
     let store = &services.local.store;
     let now = Instant::now();
     let (id, session) = match opened.map(|id| (id, sessions.find(id, now))) {

@@ -21,7 +21,7 @@ impl Worker for SessionReaper {
 
     async fn step(&mut self) -> Result<Duration, !> {
         let local = &self.0.local;
-        let sessions = &self.0.sessions;
+        let sessions = &self.0.pushes.sessions;
         let expired = if local.store.bytes_above(CapThreshold::ShortOfSpace) > 0 {
             sessions.expire_abandoned(Instant::now())
         } else {

@@ -11,8 +11,8 @@ use crate::api::inspect::{MachineShell, NodeSummary, ReadableCache};
 use crate::auth::Caller;
 use crate::local_node::{LocalNode, retention_period};
 use crate::service::Services;
-use crate::service::state::probes::ProbeFreshness;
 use crate::service::status::overview;
+use crate::service::status::probes::ProbeFreshness;
 use crate::sys::clock::unix_now;
 
 pub(crate) async fn describe_node(

@@ -18,7 +18,7 @@ use crate::api::{
 };
 use crate::config::ConfigError;
 use crate::fetch::resolve::hold::HeldRequest;
-use crate::service::state::join_state::JoinState;
+use crate::service::cluster::join_state::JoinState;
 
 /// Runs the checks that need only these inputs. `overview.rs` calls the other functions of this file itself.
 pub(crate) fn find_problems(

@@ -16,9 +16,9 @@ use crate::cluster::context::ClusterContext;
 use crate::cluster::network::query::PeerReply;
 use crate::cluster::network::request::ReadHealth;
 use crate::service::Services;
-use crate::service::state::probes::ProbeFreshness;
 use crate::service::status::overview;
 use crate::service::status::peers::peer_views;
+use crate::service::status::probes::ProbeFreshness;
 use crate::sys::task::spawn;
 
 /// Sets each peer's `verdict` to its report, if that arrives in time. Does nothing unless this is an administrator.
@@ -32,7 +32,7 @@ pub(crate) async fn add_reports(services: &Arc<Services>, peers: &mut [PeerView]
         let node = peer.node;
         if peer.is_self
             || peer.state != PeerState::Connected
-            || !services.health_reports.begin_request(node)
+            || !services.status.peer_reports.begin_request(node)
         {
             continue;
         }
@@ -41,7 +41,7 @@ pub(crate) async fn add_reports(services: &Arc<Services>, peers: &mut [PeerView]
         // The request is a task, so that it outlives the timeout, and a late report serves the next listing.
         let request = spawn(async move {
             let report = context.call(node, ReadHealth).await.ok().flatten();
-            services.health_reports.end_request(node, report);
+            services.status.peer_reports.end_request(node, report);
         });
         if cluster.context.is_silent(node) {
             continue;
@@ -54,7 +54,7 @@ pub(crate) async fn add_reports(services: &Arc<Services>, peers: &mut [PeerView]
         if peer.is_self {
             peer.verdict = Some(own_report(services).await);
         } else if peer.state == PeerState::Connected {
-            peer.verdict = services.health_reports.latest_report(&peer.node);
+            peer.verdict = services.status.peer_reports.latest_report(&peer.node);
         }
     }
 }
@@ -65,7 +65,7 @@ pub(crate) async fn count_members_with_problems(services: &Arc<Services>) -> u64
     let Some(cluster) = cluster.filter(|cluster| cluster.context.members.is_admin()) else {
         return 0;
     };
-    let reports = &services.health_reports;
+    let reports = &services.status.peer_reports;
     let mut members = services.blocking(|services| peer_views(services)).await;
     let nodes = cluster.connected_members();
     members.retain(|peer| nodes.contains(&peer.node));

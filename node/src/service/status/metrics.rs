@@ -6,10 +6,10 @@ use prometheus_client::metrics::counter::Counter;
 
 use crate::service::Services;
 use crate::service::prerequisites::unmet_prerequisites;
-use crate::service::state::probes::ProbeFreshness;
 use crate::service::status::health_reports::count_members_with_problems;
 use crate::service::status::key_trust::untrusted_keys;
 use crate::service::status::overview::status_with_stalls;
+use crate::service::status::probes::ProbeFreshness;
 use crate::service::status::stalls::StalledWork;
 
 pub(crate) async fn update_metrics(services: &Arc<Services>) {

@@ -30,10 +30,10 @@ use crate::service::cluster::Cluster;
 use crate::service::prerequisites::{bucket_key_fault, unmet_prerequisites};
 use crate::service::push::own_builds::find_kept_local;
 use crate::service::push::servers::SERVER_WAIT;
-use crate::service::state::probes::{BUCKET_TIMEOUT, ProbeFreshness};
 use crate::service::status::gaps::gap_problems;
 use crate::service::status::health;
 use crate::service::status::peers::peer_views;
+use crate::service::status::probes::{BUCKET_TIMEOUT, ProbeFreshness};
 use crate::service::status::stalls::{StalledWork, unchosen_builds_problem};
 use crate::sys::clock::unix_now;
 use crate::sys::file::read_file;
@@ -88,7 +88,7 @@ pub(crate) async fn status_with_stalls(
         ready: services.is_ready(),
         rss_bytes: rss_bytes(),
         connections: u64::try_from(metrics.connections.get()).unwrap_or(0),
-        push_sessions: services.sessions.len() as u64,
+        push_sessions: services.pushes.sessions.len() as u64,
         narinfo_hits: metrics.narinfo_hits_total(),
         narinfo_misses: metrics.narinfo_misses.get(),
         nar_bytes_sent: metrics.nar_sent.get(),
@@ -112,10 +112,10 @@ pub(crate) async fn status_with_stalls(
             .await,
     };
     let mut problems = health::find_problems(&status, &peers, &gc, unix_now());
-    for cause in services.unapplied.lock().iter() {
+    for cause in services.membership.unapplied.lock().iter() {
         problems.push(health::unapplied_problem(cause));
     }
-    let refused_reads = services.refused_reads.lock().clone();
+    let refused_reads = services.status.refused_reads.lock().clone();
     for (cache, reads) in &refused_reads {
         problems.push(health::refused_reads_problem(cache, *reads));
     }
@@ -142,7 +142,7 @@ pub(crate) async fn status_with_stalls(
         problems.extend(health::check_join(&cluster.join_state.borrow()));
         let shadowed = shadowed_caches(services);
         problems.extend(shadowed.iter().map(health::shadowed_cache_problem));
-        let probes = &services.probes;
+        let probes = &services.status.probes;
         let ahead = probes.clock_ahead(&cluster.context, freshness).await;
         problems.extend(ahead.and_then(health::check_clock));
     }
@@ -388,7 +388,13 @@ pub(crate) async fn bucket_view(services: &Arc<Services>) -> Option<BucketView> 
 async fn probe_bucket(services: &Arc<Services>, freshness: ProbeFreshness) -> Option<BucketView> {
     let cluster = services.cluster.get();
     let is_silent = match cluster.and_then(|cluster| cluster.context.bucket.clone()) {
-        Some(bucket) => services.probes.is_bucket_silent(&bucket, freshness).await,
+        Some(bucket) => {
+            services
+                .status
+                .probes
+                .is_bucket_silent(&bucket, freshness)
+                .await
+        }
         None => false,
     };
     let mut view = services.blocking(|services| bucket_state(services)).await?;

@@ -21,7 +21,7 @@ use crate::service::Services;
 use crate::service::push::blocker::PushBlocker;
 use crate::service::push::own_builds;
 use crate::service::push::servers::SoleCopyFindings;
-use crate::service::state::log_waits::PendingLogWork;
+use crate::service::status::log_waits::PendingLogWork;
 use crate::sys::clock::unix_now;
 use crate::sys::service_manager::restart_command;
 use crate::sys::task::blocking;
@@ -255,7 +255,7 @@ fn stalled_logs(services: &Services) -> Vec<Problem> {
     let Some(cluster) = services.cluster.get() else {
         return Vec::new();
     };
-    let stalled = services.log_stalls.lock().stalled(Instant::now());
+    let stalled = services.status.log_stalls.lock().stalled(Instant::now());
     let mut problems = Vec::new();
     let mut ahead = Vec::new();
     for wait in stalled {
@@ -303,7 +303,11 @@ impl Worker for LogStallWatcher {
             Some(cluster) => blocking(move || log_waits(&cluster.context)).await,
             None => Vec::new(),
         };
-        self.0.log_stalls.lock().observe(waits, Instant::now());
+        self.0
+            .status
+            .log_stalls
+            .lock()
+            .observe(waits, Instant::now());
         let queue = self.0.local.data.queue();
         blocking(move || roots::prune(&queue, unix_now())).await;
         Ok(CHECK_INTERVAL)

@@ -7,8 +7,8 @@ use attic_store::bucket::memory::MemoryBucket;
 use tokio::time::{sleep, timeout};
 
 use crate::api::bucket::BucketView;
-use crate::service::state::probes::ProbeFreshness;
 use crate::service::status::overview::{self, bucket_view};
+use crate::service::status::probes::ProbeFreshness;
 use crate::tests::bucket::TestKeeper;
 use crate::tests::world::noise;
 

@@ -14,11 +14,12 @@ use data_encoding::HEXLOWER;
 use parking_lot::Mutex;
 use thiserror::Error;
 
-use crate::api::LISTED_MAX;
+use crate::api::failure::Failure;
+use crate::api::{ErrorKind, LISTED_MAX};
 use crate::auth::Caller;
 use crate::auth::token::TokenIssuer;
-use crate::service::state::push_sessions::commits::{CommittedPath, SessionCommits};
-use crate::service::state::push_sessions::publishing_hints::PublishingHints;
+use crate::service::push::sessions::commits::{CommittedPath, SessionCommits};
+use crate::service::push::sessions::publishing_hints::PublishingHints;
 use crate::sys::random::random;
 
 pub(crate) mod commits;
@@ -374,6 +375,17 @@ pub(crate) enum SessionError {
     /// A part of a list arrived out of order.
     #[error("the list of this path has {0} chunks so far")]
     Gap(usize),
+}
+
+impl From<SessionError> for Failure {
+    fn from(error: SessionError) -> Self {
+        match error {
+            SessionError::Unknown => Self::new(ErrorKind::NotFound, error),
+            SessionError::Busy(_) | SessionError::TooManyIds => Self::new(ErrorKind::Busy, error),
+            SessionError::Full | SessionError::ListsFull => Self::new(ErrorKind::TooLarge, error),
+            SessionError::Gap(_) => Self::new(ErrorKind::Conflict, error),
+        }
+    }
 }
 
 #[cfg(test)]
