@@ -28,7 +28,7 @@ use crate::network::supervisor::SwarmSupervisor;
 use crate::network::swarm::state::PersistentNetworkState;
 use crate::request_queue::SlotWaitPolicy;
 use crate::transport::gate::AdmissionGate;
-use crate::transport::web::WebStream;
+use crate::transport::web::{IncomingWebStream, WebStream};
 
 pub use crate::network::error::{DialError, GossipPublishError, NetworkStartError, RequestError};
 pub use crate::network::event::{ConnectionDirection, GossipToken, NetworkEvent, PeerMisbehaviour};
@@ -198,9 +198,10 @@ impl NetworkHandle {
         dialed.await.unwrap_or(Err(DialError::Unavailable))
     }
 
-    /// Takes a connection that has come through this node's public URL. It is closed if too many handshakes run.
-    pub async fn accept_web(&self, stream: Box<dyn WebStream>) {
-        let _ = self.commands.send(NetworkCommand::AcceptWeb(stream)).await;
+    /// Takes a connection that has come through this node's public URL. Returns whether the remote was admitted.
+    pub async fn accept_web(&self, stream: Box<dyn WebStream>) -> bool {
+        let accept = |admitted| NetworkCommand::AcceptWeb(IncomingWebStream { stream, admitted });
+        self.call(accept).await.is_some()
     }
 
     /// Dials addresses that a peer has reported, ignoring any without `/p2p/…`. When the table of addresses is full,

@@ -2,6 +2,7 @@
 
 pub(crate) mod circuits;
 pub mod gate;
+pub(crate) mod handshakes;
 mod meter;
 mod muxer;
 pub(crate) mod probe;

@@ -39,7 +39,7 @@ const INBOUND_MAX: u32 = 256;
 /// Pending outbound connections: this node's dials, and a hole punch for each circuit.
 const DIALS_MAX: u32 = 2 * OUTBOUND_MAX as u32;
 
-/// Pending inbound connections, and dials that callers wait for.
+/// Dials that callers wait for.
 pub(crate) const PENDING_MAX: u32 = 32;
 
 /// Connections to one peer: one is kept, and both sides may be opening another.
@@ -107,7 +107,6 @@ impl Behaviour {
             .may_punch_holes()
             .then(|| dcutr::Behaviour::new(peer_id));
         let limits = ConnectionLimits::default()
-            .with_max_pending_incoming(Some(PENDING_MAX))
             .with_max_pending_outgoing(Some(DIALS_MAX))
             .with_max_established_incoming(Some(INBOUND_MAX + reservations_max))
             .with_max_established_outgoing(Some(OUTBOUND_MAX as u32))

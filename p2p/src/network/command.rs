@@ -17,7 +17,7 @@ use crate::network::error::{DialError, GossipPublishError, RequestError};
 use crate::network::event::GossipToken;
 use crate::network::options::GossipTopic;
 use crate::replica::GossipDecision;
-use crate::transport::web::WebStream;
+use crate::transport::web::IncomingWebStream;
 
 pub(crate) type ReplySender<T, E> = oneshot::Sender<Result<T, E>>;
 
@@ -29,7 +29,7 @@ pub(crate) enum NetworkCommand {
     Request(OutboundControlRequest),
     OpenBulk(NodeId, ReplySender<BulkStream, OpenStreamError>),
     Dial(Multiaddr, ReplySender<NodeId, DialError>),
-    AcceptWeb(Box<dyn WebStream>),
+    AcceptWeb(IncomingWebStream),
     SuggestAddresses(Vec<Multiaddr>),
     /// Connects to these nodes directly or through a relay. The reply only says that the search has begun.
     Seek(Vec<NodeId>, oneshot::Sender<()>),

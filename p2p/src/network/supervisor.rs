@@ -31,7 +31,7 @@ use crate::transport::circuits::CircuitTransport;
 use crate::transport::gate::AdmissionGate;
 use crate::transport::tcp::{HolePunchPort, TcpTransport};
 use crate::transport::upgrade::{STREAMS_MAX, build_transport};
-use crate::transport::web::{WebStream, WebTransport};
+use crate::transport::web::{IncomingWebStream, WebTransport};
 
 /// Initial and maximum restart delay. The delay doubles with each panic.
 const BACKOFF: Backoff = Backoff {
@@ -61,7 +61,7 @@ pub(crate) struct SwarmSupervisor {
 /// A swarm and the tasks that libp2p started for it.
 struct SwarmInstance {
     swarm: Swarm<Behaviour>,
-    to_web_transport: mpsc::UnboundedSender<Box<dyn WebStream>>,
+    to_web_transport: mpsc::UnboundedSender<IncomingWebStream>,
     tasks: TaskTracker,
     stop: CancellationToken,
     /// Set by a task that panicked.

@@ -21,8 +21,8 @@ use tokio::time::{MissedTickBehavior, interval, sleep_until};
 use crate::bulk;
 use crate::dialer::{AddressOrigin, DialTarget};
 use crate::ids::NodeId;
-use crate::multiaddr::{is_circuit, is_on_network, is_web, socket_address, without_peer_id};
-use crate::network::behaviour::{Behaviour, BehaviourEvent, PENDING_MAX};
+use crate::multiaddr::{is_circuit, is_on_network, socket_address, without_peer_id};
+use crate::network::behaviour::{Behaviour, BehaviourEvent};
 use crate::network::command::{NetworkCommand, OutboundControlRequest, ReplySender};
 use crate::network::error::{DialError, GossipPublishError};
 use crate::network::event::{GossipToken, NetworkEvent};
@@ -34,7 +34,7 @@ use crate::network::swarm::reservation::RelayReservation;
 use crate::network::swarm::state::PersistentNetworkState;
 use crate::relay_search::{RelayRoute, RelaySearches};
 use crate::replica::GossipDecision;
-use crate::transport::web::WebStream;
+use crate::transport::web::IncomingWebStream;
 
 mod connections;
 mod dialing;
@@ -61,9 +61,6 @@ const EXTERNAL_MAX: usize = 16;
 /// The most listen addresses that are sent to a peer, or accepted from one.
 const LISTEN_ADDRESSES_MAX: usize = 16;
 
-/// Handshakes through the public URL, which strangers can begin. They leave room for those on the TCP port.
-const WEB_HANDSHAKES_MAX: u32 = PENDING_MAX / 2;
-
 pub(crate) enum SwarmExit {
     Shutdown,
     /// It panicked, or can no longer do its work.
@@ -86,9 +83,7 @@ pub(crate) struct SwarmTask<'a> {
     reservations: BTreeMap<NodeId, RelayReservation>,
     searches: RelaySearches,
     mdns: MdnsDiscovery,
-    to_web_transport: mpsc::UnboundedSender<Box<dyn WebStream>>,
-    /// The streams that were sent there, and whose handshake has not ended.
-    web_handshakes: u32,
+    to_web_transport: mpsc::UnboundedSender<IncomingWebStream>,
     opening_circuits: HashMap<ConnectionId, RelayRoute>,
     attempts: HashMap<ConnectionId, DialAttempt>,
     /// Attempts whose addresses are being resolved or probed.
@@ -121,7 +116,7 @@ struct DialAttempt {
 impl<'a> SwarmTask<'a> {
     pub(crate) fn new(
         mut swarm: Swarm<Behaviour>,
-        to_web_transport: mpsc::UnboundedSender<Box<dyn WebStream>>,
+        to_web_transport: mpsc::UnboundedSender<IncomingWebStream>,
         state: &'a mut PersistentNetworkState,
     ) -> SwarmTask<'a> {
         for peer in state.bans.keys().filter_map(NodeId::peer_id) {
@@ -133,7 +128,6 @@ impl<'a> SwarmTask<'a> {
             searches: RelaySearches::default(),
             mdns: MdnsDiscovery::new(state.me),
             to_web_transport,
-            web_handshakes: 0,
             opening_circuits: HashMap::new(),
             external_addresses: state.options.external.clone(),
             state,
@@ -207,7 +201,9 @@ impl<'a> SwarmTask<'a> {
             NetworkCommand::Request(request) => self.request(request),
             NetworkCommand::OpenBulk(node, reply) => self.open_bulk(node, reply),
             NetworkCommand::Dial(address, reply) => self.dial_for_caller(&address, reply),
-            NetworkCommand::AcceptWeb(stream) => self.accept_web(stream),
+            NetworkCommand::AcceptWeb(stream) => {
+                let _ = self.to_web_transport.send(stream);
+            }
             NetworkCommand::SuggestAddresses(addresses) => {
                 self.state.suggest_addresses(&addresses);
                 self.dial_due();
@@ -248,20 +244,6 @@ impl<'a> SwarmTask<'a> {
         }
     }
 
-    fn accept_web(&mut self, stream: Box<dyn WebStream>) {
-        if self.web_handshakes < WEB_HANDSHAKES_MAX && self.to_web_transport.send(stream).is_ok() {
-            self.web_handshakes += 1;
-        } else {
-            self.state.counters.inbound_failed += 1;
-        }
-    }
-
-    fn on_inbound_handshake_ended(&mut self, from: &Multiaddr) {
-        if is_web(from) {
-            self.web_handshakes = self.web_handshakes.saturating_sub(1);
-        }
-    }
-
     /// Returns `Some` only if the task must end. Each `?` just skips an event about an unknown peer or attempt.
     fn on_swarm_event(&mut self, event: SwarmEvent<BehaviourEvent>) -> Option<SwarmExit> {
         match event {
@@ -272,9 +254,6 @@ impl<'a> SwarmTask<'a> {
                 endpoint,
                 ..
             } => {
-                if endpoint.is_listener() {
-                    self.on_inbound_handshake_ended(endpoint.get_remote_address());
-                }
                 let node = NodeId::from_peer_id(&peer_id)?;
                 self.on_connected(node, peer_id, PeerConnection::new(connection_id, &endpoint));
             }
@@ -307,7 +286,6 @@ impl<'a> SwarmTask<'a> {
                 error,
                 ..
             } => {
-                self.on_inbound_handshake_ended(&send_back_addr);
                 self.state.counters.inbound_failed += 1;
                 tracing::debug!(from = %send_back_addr, %error, "inbound connection");
             }

@@ -36,6 +36,7 @@ use crate::ids::NodeId;
 use crate::link::LinkTable;
 use crate::transport::circuits::CircuitTransport;
 use crate::transport::gate::{AdmissionGate, GATE_MESSAGE_LEN_MAX, GateResponse, RefusalReason};
+use crate::transport::handshakes::{self, BoundedHandshakes};
 use crate::transport::meter::PeerTrafficReporter;
 use crate::transport::muxer::YamuxUpgrade;
 use crate::transport::relay_server::CIRCUITS_PER_PEER_MAX;
@@ -97,10 +98,10 @@ pub(crate) fn build_transport(
         is_web: true,
         ..secured
     };
-    Ok(sockets
+    let all = sockets
         .or_transport(add_layers(web, secured, streams_max))
-        .map(|connection, _| connection.into_inner())
-        .boxed())
+        .map(|connection, _| connection.into_inner());
+    Ok(BoundedHandshakes::new(all.boxed()).boxed())
 }
 
 fn add_layers<T>(
@@ -150,6 +151,7 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin + 'static> InboundConnectionUpgrad
     type Future = BoxFuture<'static, Result<Self::Output, UpgradeError>>;
 
     fn upgrade_inbound(self, socket: T, info: Self::Info) -> Self::Future {
+        handshakes::record_protocol();
         with_deadline(async move {
             // The meter sits below the encryption, so that it sees the bytes of a message before that is complete.
             let meter = PeerTrafficReporter::default();

@@ -9,16 +9,17 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use futures::future::{self, BoxFuture, FutureExt};
+use futures::future::{BoxFuture, FutureExt};
 use futures::{AsyncRead, AsyncWrite};
 use libp2p::Multiaddr;
 use libp2p::core::transport::{DialOpts, ListenerId, Transport, TransportError, TransportEvent};
 use libp2p::multiaddr::Protocol;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::sleep;
 use url::Url;
 
 use crate::multiaddr::{web_url, without_peer_id};
+use crate::transport::handshakes::report_admission;
 
 /// The bytes of a WebSocket's messages. Written bytes may stay in a buffer until they are flushed.
 pub trait WebStream: AsyncRead + AsyncWrite + Debug + Send + Unpin {}
@@ -31,14 +32,21 @@ pub trait WebConnector: Debug + Send + Sync {
 
 pub(crate) struct WebTransport {
     pub(crate) connector: Option<Arc<dyn WebConnector>>,
-    /// The swarm's task bounds this queue, since it counts the handshakes.
-    pub(crate) incoming: mpsc::UnboundedReceiver<Box<dyn WebStream>>,
+    /// The swarm's task fills this queue and empties it in turns.
+    pub(crate) incoming: mpsc::UnboundedReceiver<IncomingWebStream>,
+}
+
+#[derive(Debug)]
+pub(crate) struct IncomingWebStream {
+    pub(crate) stream: Box<dyn WebStream>,
+    /// Signalled if the remote is admitted, and else dropped.
+    pub(crate) admitted: oneshot::Sender<()>,
 }
 
 impl Transport for WebTransport {
     type Output = Box<dyn WebStream>;
     type Error = io::Error;
-    type ListenerUpgrade = future::Ready<io::Result<Box<dyn WebStream>>>;
+    type ListenerUpgrade = BoxFuture<'static, io::Result<Box<dyn WebStream>>>;
     type Dial = BoxFuture<'static, io::Result<Box<dyn WebStream>>>;
 
     fn listen_on(
@@ -73,14 +81,18 @@ impl Transport for WebTransport {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<TransportEvent<Self::ListenerUpgrade, io::Error>> {
-        let Poll::Ready(Some(stream)) = self.incoming.poll_recv(cx) else {
+        let Poll::Ready(Some(incoming)) = self.incoming.poll_recv(cx) else {
             return Poll::Pending;
         };
         // The socket's remote address may be a proxy's, which says nothing about the peer. So this one has no host.
         let address = Multiaddr::empty().with(Protocol::Wss("/".into()));
+        let upgrade = async move {
+            report_admission(incoming.admitted);
+            Ok(incoming.stream)
+        };
         Poll::Ready(TransportEvent::Incoming {
             listener_id: ListenerId::next(),
-            upgrade: future::ready(Ok(stream)),
+            upgrade: upgrade.boxed(),
             local_addr: address.clone(),
             send_back_addr: address,
         })

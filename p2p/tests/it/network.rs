@@ -429,6 +429,23 @@ async fn a_refused_dialer_gets_the_reason_and_is_not_a_peer() {
 }
 
 #[tokio::test]
+async fn idle_connections_make_room_for_a_member() {
+    let a = NetworkNode::start(1).await;
+    let b = NetworkNode::start(2).await;
+    let port = b.address.iter().find_map(|part| match part {
+        Protocol::Tcp(port) => Some(port),
+        _ => None,
+    });
+    let mut idle = Vec::new();
+    for _ in 0..100 {
+        let address = ("127.0.0.1", port.unwrap());
+        idle.push(tokio::net::TcpStream::connect(address).await.unwrap());
+    }
+    eventually(async || b.network.status().counters.inbound_failed == 36).await;
+    a.network.dial(b.address.clone()).await.unwrap();
+}
+
+#[tokio::test]
 async fn a_dialer_may_refuse_a_listener() {
     let a = NetworkNode::with(1, options(), Arc::new(PanickingGate)).await;
     let mut b = NetworkNode::start(2).await;

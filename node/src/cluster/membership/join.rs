@@ -257,9 +257,12 @@ async fn dial_once(network: &NetworkHandle, address: &NodeAddress) -> Result<Nod
         None => dial_address(address),
     };
     let target = target.ok_or_else(|| unreachable("not an address of a node"))?;
-    timeout(DIAL_TIMEOUT, network.dial(target))
-        .await
-        .map_err(|_| unreachable(TIMED_OUT))?
+    match timeout(DIAL_TIMEOUT, network.dial(target)).await {
+        Ok(outcome) => outcome,
+        // A WebSocket that gets no connection fails sooner, so something has answered, and is busy.
+        Err(_) if public_url(address).is_some() => Err(DialError::TurnedAway(TIMED_OUT.to_owned())),
+        Err(_) => Err(unreachable(TIMED_OUT)),
+    }
 }
 
 /// Describes why a dial failed, without naming the address. Unless it was silent, it is probed for another service.
