@@ -262,6 +262,8 @@ macro_rules! with_routes {
             GET "/metrics" => metrics(), allow(Anyone), visitors(), before_cluster();
             /// the [web page](../operations/monitoring.md#the-web-page), if `Accept` has `text/html`; also at `/NAME`
             GET "/" => greeting(), allow(Anyone), visitors(), before_cluster();
+            /// 200, for the default health check of HAProxy
+            OPTIONS "/" => options(), allow(Anyone), visitors(), before_cluster();
         }
     }};
 }

@@ -10,8 +10,8 @@ use bytes::{Buf, Bytes};
 use futures::{AsyncRead, AsyncWrite, SinkExt, StreamExt};
 use http_body_util::Empty;
 use hyper::header::{
-    CONNECTION, HeaderName, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY, SEC_WEBSOCKET_VERSION,
-    UPGRADE, USER_AGENT,
+    CONNECTION, HeaderMap, HeaderName, LOCATION, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY,
+    SEC_WEBSOCKET_VERSION, UPGRADE, USER_AGENT,
 };
 use hyper::upgrade::{self, Upgraded};
 use hyper::{Request, StatusCode, Version};
@@ -169,6 +169,10 @@ pub(crate) enum WebSocketError {
     Http(#[from] HttpError),
     #[error("the reverse proxy does not pass the headers Upgrade and Connection")]
     NotUpgraded,
+    #[error("the server redirects to {0}, as for a login, which a node cannot follow")]
+    Redirected(String),
+    #[error("the reverse proxy responds with status {0}, so it does not reach the node")]
+    BadGateway(StatusCode),
     #[error("the server responds with status {0}, and not with a WebSocket")]
     Status(StatusCode),
     #[error("open a WebSocket")]
@@ -230,12 +234,28 @@ async fn open_with(
     match response.status() {
         StatusCode::SWITCHING_PROTOCOLS => {}
         StatusCode::UPGRADE_REQUIRED => return Err(WebSocketError::NotUpgraded),
+        status @ (StatusCode::BAD_GATEWAY
+        | StatusCode::SERVICE_UNAVAILABLE
+        | StatusCode::GATEWAY_TIMEOUT) => return Err(WebSocketError::BadGateway(status)),
+        status
+            if status.is_redirection()
+                && let Some(target) = redirect_target(url, response.headers()) =>
+        {
+            return Err(WebSocketError::Redirected(target));
+        }
         status => return Err(WebSocketError::Status(status)),
     }
     let connection = upgrade::on(response)
         .await
         .map_err(|error| WebSocketError::Handshake(error.into()))?;
     Ok(WebSocket::new(TokioIo::new(connection), Role::Client).await)
+}
+
+/// Omits the query, which is long for a login and may hold a secret.
+fn redirect_target(from: &Url, headers: &HeaderMap) -> Option<String> {
+    let mut target = from.join(headers.get(LOCATION)?.to_str().ok()?).ok()?;
+    target.set_query(None);
+    Some(target.into())
 }
 
 const PROTOCOL: &str = "websocket";

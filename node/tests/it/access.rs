@@ -369,7 +369,12 @@ async fn other_methods_are_refused_and_change_nothing() {
         assert_eq!(reply.header("allow"), "GET, HEAD, PUT");
         for target in [target.as_str(), "/main/nix-cache-info", "/main", "/"] {
             let reply = node.request(method.clone(), target).admin().send().await;
-            assert!(reply.status.is_client_error(), "{method} {target}");
+            let is_health_check = method == Method::OPTIONS && target == "/";
+            assert_eq!(
+                reply.status.is_client_error(),
+                !is_health_check,
+                "{method} {target}"
+            );
             assert_eq!(reply.header("access-control-allow-origin"), "");
         }
     }

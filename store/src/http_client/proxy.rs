@@ -107,7 +107,11 @@ impl ProxyConnector {
                 if let Some(password) = proxy.basic_auth() {
                     tunnel = tunnel.with_auth(password.clone());
                 }
-                (tunnel.oneshot(server).await?, false)
+                let opened = tunnel.oneshot(server.clone()).await;
+                (
+                    opened.map_err(|error| tunnel_error(&server, error.into()))?,
+                    false,
+                )
             }
         };
         let tcp = tcp.into_inner();
@@ -119,6 +123,20 @@ impl ProxyConnector {
             is_to_proxy,
         }))
     }
+}
+
+/// An error without a source is the proxy's answer, which hyper calls only "unsuccessful".
+fn tunnel_error(server: &Uri, error: BoxError) -> BoxError {
+    if error.source().is_some() {
+        return error;
+    }
+    let host = server.host().unwrap_or_default();
+    let port = server.port_u16().unwrap_or(443);
+    let mut message = format!("the web proxy refuses CONNECT to {host}:{port} ({error})");
+    if port != 443 {
+        message += "; many allow only port 443";
+    }
+    message.into()
 }
 
 fn is_plain_http(uri: &Uri) -> bool {

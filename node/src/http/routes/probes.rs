@@ -12,6 +12,8 @@ pub(super) async fn greeting() -> &'static str {
     ABOUT
 }
 
+pub(super) async fn options() {}
+
 pub(super) async fn healthz() -> &'static str {
     "ok\n"
 }
