@@ -78,8 +78,17 @@ pub(crate) const FIRST_CACHE: &str = "main";
 
 /// Whether this is the cache with which a node has started, also if joining a cluster has renamed it.
 pub fn is_first_cache(name: &CacheName) -> bool {
-    let suffix = name.as_str().strip_prefix(FIRST_CACHE);
-    suffix.is_some_and(|suffix| suffix.is_empty() || suffix.starts_with("-local"))
+    let Some(suffix) = name.as_str().strip_prefix(FIRST_CACHE) else {
+        return false;
+    };
+    let is_cache_id = |text: &str| {
+        matches!(text.len(), 8 | 16 | 32) && text.bytes().all(|digit| digit.is_ascii_hexdigit())
+    };
+    // A cache may be renamed more than once, so only the first addition counts.
+    let addition = suffix
+        .strip_prefix('-')
+        .and_then(|rest| rest.split('-').next());
+    suffix.is_empty() || addition.is_some_and(|text| text.starts_with("local") || is_cache_id(text))
 }
 
 /// How long an unused path is retained.
