@@ -100,12 +100,24 @@ impl HttpConfig {
     /// The public URL, if this machine's Nix should use it. It should not if the URL names the node's own HTTP port and
     /// that listens on loopback only, because the URL's host name may resolve to another address.
     pub(crate) fn url_for_nix(&self) -> Option<&Url> {
-        let is_own_port = |url: &Url| {
-            url.scheme() == "http" && url.port_or_known_default() == Some(self.listen.port())
-        };
+        let is_loopback = self.listen.ip().is_loopback();
         self.public_url
             .as_ref()
-            .filter(|url| !(self.listen.ip().is_loopback() && is_own_port(url)))
+            .filter(|url| !(is_loopback && self.is_plain_port(url)))
+    }
+
+    /// The public URL, unless it names one of the node's own ports.
+    pub(crate) fn proxy_url(&self) -> Option<&Url> {
+        let tls_port = self.tls.as_ref().map(|tls| tls.listen.port());
+        let is_tls_port =
+            |url: &Url| url.scheme() == "https" && url.port_or_known_default() == tls_port;
+        self.public_url
+            .as_ref()
+            .filter(|url| !self.is_plain_port(url) && !is_tls_port(url))
+    }
+
+    pub(crate) fn is_plain_port(&self, url: &Url) -> bool {
+        url.scheme() == "http" && url.port_or_known_default() == Some(self.listen.port())
     }
 
     /// The host names requests may use: the allowed hosts and the public URL's host.

@@ -30,12 +30,13 @@ use crate::api::ErrorKind;
 use crate::api::failure::Failure;
 use crate::caches::RESERVED;
 use crate::http::body::Body;
-use crate::http::client::{ConnectedClient, FORWARDED_PROTO};
+use crate::http::client::{ConnectedClient, EXPOSED, FORWARDED_PROTO, is_marked};
 use crate::http::connection::ConnectionActivity;
 use crate::http::error::not_found;
 use crate::http::state::HttpServer;
 use crate::http::target::{CacheObject, RequestTarget};
 use crate::metrics::Route;
+use crate::service::public_url::PublicUrl;
 use crate::sys::log::REQUEST_SPAN_TARGET;
 
 mod admission;
@@ -114,16 +115,26 @@ impl ConnectionService {
     /// Records in the headers how a request has arrived, whether a proxy has said so or not. Handlers read it there.
     fn mark_route(&self, request: &mut Request<Incoming>) {
         let endpoint = &self.endpoint;
-        if self
+        let server = &endpoint.server;
+        let is_proxy = self
             .client
-            .is_proxy(&*request, endpoint.port, &endpoint.server.hosts)
-        {
-            let proxy = HeaderValue::from_static("1.1 proxy");
-            request.headers_mut().insert(VIA, proxy);
+            .is_proxy(&*request, endpoint.port, &server.hosts);
+        let is_tls = endpoint.tls.is_some();
+        if is_tls || (is_proxy && is_marked(request.headers())) {
+            request.extensions_mut().insert(request::ProxyMarker);
         }
-        if endpoint.tls.is_some() {
-            let https = HeaderValue::from_static("https");
-            request.headers_mut().insert(FORWARDED_PROTO, https);
+        let public_url = server.services.public_url.as_deref();
+        let is_unclear = endpoint.socket != SocketKind::Guest
+            && public_url.is_some_and(PublicUrl::hides_visitors);
+        let headers = request.headers_mut();
+        if is_proxy {
+            headers.insert(VIA, HeaderValue::from_static("1.1 proxy"));
+        }
+        if is_tls {
+            headers.insert(FORWARDED_PROTO, HeaderValue::from_static("https"));
+        }
+        if is_proxy || is_tls || is_unclear {
+            headers.insert(EXPOSED, HeaderValue::from_static("1"));
         }
     }
 }
@@ -169,6 +180,12 @@ async fn handle_request(endpoint: HttpEndpoint, request: Request<Incoming>) -> R
         http.response.status_code = Empty,
     );
     let server = Arc::clone(&endpoint.server);
+    if let Some(public_url) = &server.services.public_url
+        && public_url.hides_visitors()
+        && request::has_proxy_marker(&request)
+    {
+        public_url.reconsider().await;
+    }
     let chunked = request.headers().contains_key(TRANSFER_ENCODING);
     let (route, mut response) = match check_request(&server, endpoint.socket, &request) {
         Ok(()) => dispatch(endpoint, request).instrument(span.clone()).await,

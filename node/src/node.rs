@@ -35,6 +35,7 @@ use crate::service::members::declared_config::{ConfigApplier, make_declared_cach
 use crate::service::members::membership::resume;
 use crate::service::prerequisites::{UnmetPrerequisite, unmet_prerequisites};
 use crate::service::push::session_reaper::SessionReaper;
+use crate::service::status::public_url::PublicUrlWatcher;
 use crate::service::status::stalls::LogStallWatcher;
 use crate::sys::file::{FileError, FileSecrecy, overwrite_file, remove_file, replace_file};
 use crate::sys::log::chain;
@@ -180,6 +181,7 @@ impl Node {
         node.workers.spawn(upstreams.priority_fetcher());
         resume(&services).await?;
         drop(membership);
+        node.workers.spawn(PublicUrlWatcher(Arc::clone(&services)));
         let declared = ConfigApplier(Arc::clone(&services));
         // This creates the caches that the configuration declares, now if possible, so that they exist when the node is
         // ready. A worker does it if the node must first join a cluster with a ticket, or if it fails.

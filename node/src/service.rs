@@ -36,6 +36,7 @@ use crate::local_node::LocalNode;
 use crate::metrics::Metrics;
 use crate::service::cluster::Cluster;
 use crate::service::members::state::MembershipChanges;
+use crate::service::public_url::PublicUrl;
 use crate::service::push::state::PushState;
 use crate::service::read::upstream_downloads::UpstreamCopyQueue;
 use crate::service::savings::fetches::RecentFetches;
@@ -52,6 +53,7 @@ mod keyless;
 pub(crate) mod members;
 pub(crate) mod peer_requests;
 pub mod prerequisites;
+pub(crate) mod public_url;
 pub(crate) mod push;
 pub(crate) mod reactor;
 pub(crate) mod read;
@@ -68,6 +70,7 @@ pub(crate) struct Services {
     pub(crate) pushes: PushState,
     pub(crate) membership: MembershipChanges,
     pub(crate) status: StatusState,
+    pub(crate) public_url: Option<Arc<PublicUrl>>,
     pub(crate) fetch_ahead: Prefetcher,
     pub(crate) worker_failures: WorkerFailures,
     pub(crate) bucket_checker: Arc<BucketChecker>,
@@ -107,6 +110,7 @@ impl Services {
         });
         let jobs = Arc::new(JobContext::new(Arc::clone(&local)));
         Self {
+            public_url: PublicUrl::load(&local).map(Arc::new),
             pushes: PushState::new(&local),
             membership: MembershipChanges::default(),
             status: StatusState::new(&jobs),

@@ -22,6 +22,9 @@ pub struct NodeSummary {
     pub public_url: Option<String>,
     /// Whether the caller has the admin token.
     pub admin: bool,
+    /// Whether the caller is a [visitor](super::route), who is told no problems.
+    #[serde(default)]
+    pub visitor: bool,
     /// Whether the node is its machine's service, whose commands need `sudo`.
     #[serde(default)]
     pub service: bool,
@@ -61,6 +64,9 @@ pub struct ReadableCache {
     pub view: CacheView,
     /// The retention period in force; `None` is for ever.
     pub retention_seconds: Option<u64>,
+    /// Whether the cache needs a token at the public URL although it is public.
+    #[serde(default)]
+    pub closed_at_public_url: bool,
     /// What the caller's token may do with the cache. Empty without a token.
     pub rights: Rights,
 }

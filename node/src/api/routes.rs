@@ -117,12 +117,12 @@ macro_rules! with_routes {
             DELETE "push/{session}" => end_session(session: &str) -> (), allow(Writer), pushes();
         }
         state "State and maintenance" {
-            /// shows version, time, problems, and the caches that the caller may read
+            /// shows version, time, the caches that the caller may read, and problems, except to a visitor
             GET "about" => about() -> NodeSummary, allow(Anyone), visitors(), before_cluster(), fail_fast();
             GET "advice" => advice(), allow(Anyone), visitors(), before_cluster();
             POST "advice/install" => install_advice();
             /// lists recent pushes to the caches that the token may pull
-            GET "pushes" => recent_pushes(), allow(Anyone), visitors(), before_cluster();
+            GET "pushes" => recent_pushes(), allow(Anyone), before_cluster();
             /// what `status` prints
             GET "status" => status() -> NodeStatus, guests(), before_cluster();
             /// what `du` prints, with `reasons=true`
@@ -181,6 +181,7 @@ macro_rules! with_routes {
             /// opens a [WebSocket for a member](../design/protocol.md#between-nodes); 426 without an upgrade, 404 without
             /// `http.public-url` or a cluster
             GET "mesh" => mesh(), allow(Anyone), visitors(), before_cluster();
+            GET "arrivals/{nonce}" => arrival(), allow(Anyone), visitors(), before_cluster();
         }
         cluster "Cluster" {
             /// what `cluster info` prints
@@ -259,7 +260,7 @@ macro_rules! with_routes {
             /// 200 once the node serves and has tried to reach the other members; 503 before, and while it stops
             GET "/readyz" => readyz(), allow(Anyone), visitors(), before_cluster();
             /// [metrics](metrics.md)
-            GET "/metrics" => metrics(), allow(Anyone), visitors(), before_cluster();
+            GET "/metrics" => metrics(), allow(Anyone), before_cluster();
             /// the [web page](../operations/monitoring.md#the-web-page), if `Accept` has `text/html`; also at `/NAME`
             GET "/" => greeting(), allow(Anyone), visitors(), before_cluster();
             /// 200, for the default health check of HAProxy

@@ -8,6 +8,7 @@
 //! address             text: the TCP address of the running node
 //! node.sock           unix socket
 //! served              empty: marks that the next start is not the first
+//! public-url.json     what the node has found out about the way through `http.public-url`
 //! caches/<name>.toml  settings of a cache
 //! keys/<name>.key     its secret signing key in Nix's text form, 0600
 //! ended-keys          text: the public signing keys that were retired, and are never accepted again
@@ -125,6 +126,10 @@ impl DataDir {
     /// File of issued and revoked tokens.
     pub fn tokens(&self) -> PathBuf {
         self.root.join("tokens.json")
+    }
+
+    pub(crate) fn public_url(&self) -> PathBuf {
+        self.root.join("public-url.json")
     }
 
     pub fn admin_token(&self) -> PathBuf {

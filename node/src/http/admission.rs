@@ -11,7 +11,6 @@ use crate::api::failure::Failure;
 use crate::api::route::{Access, ApiRoute};
 use crate::api::{ErrorKind, ONLY_ADMIN};
 use crate::auth::Caller;
-use crate::http::client::is_exposed;
 use crate::http::request::{GuestMarker, authenticate};
 use crate::http::state::HttpServer;
 use crate::metrics::Route;
@@ -60,8 +59,7 @@ fn authorize(
 ) -> Result<(), Failure> {
     let services = &server.services;
     let headers = request.headers();
-    let is_outside = server.local.config.http.public_url.is_some() && is_exposed(headers);
-    if is_outside && !route.is_for_visitors && !services.has_valid_token(caller) {
+    if !route.is_for_visitors && server.is_visitor(caller, headers) {
         return services.require_admin_token(caller);
     }
     let is_open = || cache.is_none_or(|name| server.is_open(name, headers));

@@ -54,7 +54,7 @@ impl ConnectedClient {
         own_port: Option<u16>,
         names: &AllowedHosts,
     ) -> bool {
-        if request.headers().keys().any(is_proxy_header) {
+        if is_marked(request.headers()) {
             return true;
         }
         let Some(host) = request.headers().get(HOST) else {
@@ -78,14 +78,19 @@ impl ConnectedClient {
     }
 }
 
+/// Whether a request has a header that only a proxy adds. Unlike `Host`, a visitor cannot keep the proxy from that.
+pub(super) fn is_marked(headers: &HeaderMap) -> bool {
+    headers.keys().any(is_proxy_header)
+}
+
 fn is_proxy_header(name: &HeaderName) -> bool {
     let name = name.as_str();
     name.starts_with("x-forwarded-") || matches!(name, "x-real-ip" | "forwarded" | "via")
 }
 
-/// Whether a request came over https or through a proxy, and so perhaps from the internet.
+/// Whether a request may be from the internet: it came over https or through a proxy, or nobody can tell.
 pub(super) fn is_exposed(headers: &HeaderMap) -> bool {
-    headers.contains_key(VIA) || headers.contains_key(FORWARDED_PROTO)
+    headers.contains_key(EXPOSED)
 }
 
 /// A request whose `User-Agent` is Nix or Lix.
@@ -174,6 +179,8 @@ fn user_agent(headers: &HeaderMap) -> Option<&str> {
     headers.get(USER_AGENT)?.to_str().ok()
 }
 
+/// The node sets this itself, for [`is_exposed`].
+pub(super) const EXPOSED: HeaderName = HeaderName::from_static("x-attic-node-exposed");
 pub(super) const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 /// The maximum sessions of one connection. Nix uses the same connection for all caches of a node.
 const SESSIONS_MAX: usize = 16;

@@ -75,6 +75,13 @@ impl HttpServer {
         is_exposed(headers) && self.services.is_closed_to_outside(cache)
     }
 
+    /// Whether a request is from a [visitor](crate::api::route).
+    pub(super) fn is_visitor(&self, caller: &Caller, headers: &HeaderMap) -> bool {
+        self.services.public_url.is_some()
+            && is_exposed(headers)
+            && !self.services.has_valid_token(caller)
+    }
+
     /// Returns the rights that a request's token has on a cache.
     pub(super) fn rights(&self, headers: &HeaderMap, cache: &str) -> Rights {
         self.services.rights(&authenticate(self, headers), cache)
@@ -103,6 +110,15 @@ pub(crate) fn authenticate(server: &HttpServer, headers: &HeaderMap) -> Caller {
 
 const JSON_LEN_MAX: u64 = 1 << 20;
 
-/// Marks a request that came over the socket for *guests*: the users of this machine, who need no token.
+/// Marks a request that came over the socket for [guests](crate::api::route).
 #[derive(Clone, Copy)]
 pub(super) struct GuestMarker;
+
+/// Marks a request that a visitor could not have made look like a local one: it is [marked](super::client::is_marked),
+/// or has come over the node's own TLS.
+#[derive(Clone, Copy)]
+pub(super) struct ProxyMarker;
+
+pub(super) fn has_proxy_marker<B>(request: &Request<B>) -> bool {
+    request.extensions().get::<ProxyMarker>().is_some()
+}

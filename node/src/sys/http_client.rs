@@ -246,7 +246,7 @@ fn content_range(value: &HeaderValue) -> Option<(u64, Option<u64>)> {
     Some((begin.parse().ok()?, len.parse().ok()))
 }
 
-pub(super) const AGENT: &str = concat!("attic-node/", env!("CARGO_PKG_VERSION"));
+pub(crate) const AGENT: &str = concat!("attic-node/", env!("CARGO_PKG_VERSION"));
 const REDIRECTS_MAX: usize = 5;
 const IDLE_CONNECTIONS_MAX: usize = 32;
 

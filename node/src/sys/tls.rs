@@ -38,8 +38,18 @@ pub fn crypto_provider() -> CryptoProvider {
 /// Settings for a client that trusts `extra` and the system's certificates, which `SSL_CERT_FILE`
 /// and `SSL_CERT_DIR` replace. These are read at the first handshake, so plain HTTP needs none.
 pub fn client_config(extra: Vec<CertificateDer<'static>>) -> ClientConfig {
+    build_client_config(extra, false)
+}
+
+/// Settings that accept any certificate. Only for connections over loopback, where nobody can intercept.
+pub(crate) fn loopback_client_config() -> ClientConfig {
+    build_client_config(Vec::new(), true)
+}
+
+fn build_client_config(extra: Vec<CertificateDer<'static>>, trusts_all: bool) -> ClientConfig {
     let provider = crypto_provider();
     let verifier = CertificateVerifier {
+        trusts_all,
         extra,
         trusted: OnceLock::new(),
         algorithms: provider.signature_verification_algorithms,
@@ -92,6 +102,7 @@ fn missing_object_error(kind: &str) -> io::Error {
 
 #[derive(Debug)]
 struct CertificateVerifier {
+    trusts_all: bool,
     extra: Vec<CertificateDer<'static>>,
     trusted: OnceLock<TrustStore>,
     algorithms: WebPkiSupportedAlgorithms,
@@ -149,6 +160,9 @@ impl ServerCertVerifier for CertificateVerifier {
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
+        if self.trusts_all {
+            return Ok(ServerCertVerified::assertion());
+        }
         let trusted = self.trusted.get_or_init(|| TrustStore::load(&self.extra));
         let by_chain = ParsedCertificate::try_from(end_entity).and_then(|parsed| {
             let roots = &trusted.roots;

@@ -244,6 +244,7 @@ fn calls(member: &TestMember, secret: &PrivateFixture, session: &str) -> BTreeSe
                 .replace("{hash}", &hash.to_string())
                 .replace("{path}", &hash.to_string())
                 .replace("{pin}", PIN)
+                .replace("{nonce}", "0")
                 .replace("{session}", session)
                 .replace("{node}", &member.cluster().context.me.to_string());
             assert!(!target.contains('{'), "{route} has an unknown parameter");

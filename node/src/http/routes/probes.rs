@@ -1,10 +1,12 @@
-//! `/healthz`, `/readyz` and `/metrics` for monitoring, and an about page at `/`. They need no
-//! token and reveal neither cache names nor contents.
+//! `/healthz`, `/readyz` and `/metrics` for monitoring, and an about page at `/`. They reveal neither cache names nor
+//! contents.
 
+use axum::Extension;
 use axum::response::IntoResponse;
 use hyper::StatusCode;
 use hyper::header::{ACCEPT, CONTENT_TYPE, HeaderMap};
 
+use crate::auth::Caller;
 use crate::http::request::AppState;
 use crate::service::status::metrics::update_metrics;
 
@@ -19,10 +21,14 @@ pub(super) async fn healthz() -> &'static str {
 }
 
 /// A node with a full disk is still ready: it can serve local and remote paths.
-pub(super) async fn readyz(server: AppState) -> (StatusCode, &'static str) {
+pub(super) async fn readyz(
+    server: AppState,
+    caller: Extension<Caller>,
+    headers: HeaderMap,
+) -> (StatusCode, &'static str) {
     if !server.services.is_ready() {
         (StatusCode::SERVICE_UNAVAILABLE, "not ready\n")
-    } else if server.local.is_full() {
+    } else if server.local.is_full() && !server.is_visitor(&caller, &headers) {
         (StatusCode::OK, READY_BUT_FULL)
     } else {
         (StatusCode::OK, "ready\n")
@@ -87,7 +93,12 @@ mod tests {
             },
             TokenStore::open(data.tokens()).unwrap(),
         ));
-        let status = async || readyz(State(HttpServer::new(&services))).await.0;
+        let status = async || {
+            let server = State(HttpServer::new(&services));
+            readyz(server, Extension(Caller::Anonymous), HeaderMap::new())
+                .await
+                .0
+        };
         services.addresses.set(vec!["somewhere".into()]).unwrap();
         assert_eq!(status().await, StatusCode::SERVICE_UNAVAILABLE);
         services.set_running(true);

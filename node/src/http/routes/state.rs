@@ -38,21 +38,25 @@ pub(super) async fn about(
     query: Query<AboutQuery>,
     head: Parts,
 ) -> ApiResult<NodeSummary> {
-    let freshness = if query.clock {
-        ProbeFreshness::Current
+    let headers = &head.headers;
+    let is_local = matches!(client_location(&head), ClientLocation::Local);
+    let is_operator = *caller == Caller::Admin || (is_local && !is_exposed(headers));
+    let found_now = if query.clock && is_operator {
+        check_public_url(&server.services).await
     } else {
-        ProbeFreshness::Recent
+        None
+    };
+    let freshness = match (query.clock, query.shell) {
+        _ if server.is_visitor(&caller, headers) => None,
+        (true, _) => Some(ProbeFreshness::Current),
+        (false, true) if *caller == Caller::Admin => Some(ProbeFreshness::Watched),
+        (false, _) => Some(ProbeFreshness::Recent),
     };
     let mut about = about::describe_node(&server.services, &caller, freshness).await?;
+    about.problems.extend(found_now);
+    about.problems.sort_by_key(|problem| problem.severity);
     for ReadableCache { view, .. } in &mut about.caches {
-        view.needs_token = view.public && !server.is_open(view.name.as_str(), &head.headers);
-    }
-    let is_local = matches!(client_location(&head), ClientLocation::Local);
-    let is_operator = about.admin || (is_local && !is_exposed(&head.headers));
-    if query.clock && is_operator {
-        let problem = check_public_url(&server.services).await;
-        about.problems.extend(problem);
-        about.problems.sort_by_key(|problem| problem.severity);
+        view.needs_token = view.public && !server.is_open(view.name.as_str(), headers);
     }
     if query.shell && is_operator {
         about::add_shell(&mut about, &server.local);

@@ -15,10 +15,11 @@ use crate::service::status::overview;
 use crate::service::status::probes::ProbeFreshness;
 use crate::sys::clock::unix_now;
 
+/// Without a `freshness`, as for a visitor, it reports no problems.
 pub(crate) async fn describe_node(
     services: &Arc<Services>,
     caller: &Caller,
-    freshness: ProbeFreshness,
+    freshness: Option<ProbeFreshness>,
 ) -> Result<NodeSummary, Failure> {
     match caller {
         Caller::Anonymous => {}
@@ -28,7 +29,10 @@ pub(crate) async fn describe_node(
     }
     let local = &services.local;
     let admin = *caller == Caller::Admin;
-    let mut problems = overview::node_status(services, freshness).await.problems;
+    let mut problems = match freshness {
+        Some(freshness) => overview::node_status(services, freshness).await.problems,
+        None => Vec::new(),
+    };
     let service = local.config.is_system_service();
     // The details of a problem may name private paths and caches.
     if !admin {
@@ -40,10 +44,16 @@ pub(crate) async fn describe_node(
     if service {
         ShellContext::new(NodeLocation::Service).adapt_problems(&mut problems);
     }
+    let http = &local.config.http;
+    let is_url_exposed = http
+        .public_url
+        .as_ref()
+        .is_some_and(|url| !http.is_plain_port(url));
     let caches = local.caches.snapshot();
     let caches = caches.values().map(|cache| ReadableCache {
         view: local.caches.view_with_ended_keys(cache),
         retention_seconds: retention_period(local, cache).map(|period| period.as_secs()),
+        closed_at_public_url: is_url_exposed && services.is_closed_to_outside(cache),
         rights: services.rights(caller, cache.name.as_str()),
     });
     let readable = caches.filter(|cache| cache.view.public || cache.rights.pull);
@@ -51,8 +61,9 @@ pub(crate) async fn describe_node(
     let mut about = NodeSummary {
         version: env!("CARGO_PKG_VERSION").to_owned(),
         now: unix_now(),
-        public_url: local.config.http.url_for_nix().map(Url::to_string),
+        public_url: http.url_for_nix().map(Url::to_string),
         admin,
+        visitor: freshness.is_none(),
         service,
         in_cluster: Some(cluster.is_some()),
         machine: None,

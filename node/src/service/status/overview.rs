@@ -34,6 +34,7 @@ use crate::service::status::gaps::gap_problems;
 use crate::service::status::health;
 use crate::service::status::peers::peer_views;
 use crate::service::status::probes::{BUCKET_TIMEOUT, ProbeFreshness};
+use crate::service::status::public_url::public_url_problems;
 use crate::service::status::stalls::{StalledWork, unchosen_builds_problem};
 use crate::sys::clock::unix_now;
 use crate::sys::file::read_file;
@@ -55,8 +56,8 @@ pub(crate) async fn status_with_stalls(
     // `own_builds` exist only on this machine. The servers are asked why they lack them. The status must be quick, so
     // it waits for only a fraction of the usual time.
     let server_wait = match freshness {
-        ProbeFreshness::Current | ProbeFreshness::Recent => SERVER_WAIT / 4,
         ProbeFreshness::CachedOnly => SERVER_WAIT / 10,
+        _ => SERVER_WAIT / 4,
     };
     let own_builds = match stalls.own_builds.take() {
         Some(findings) => Some(findings.query_servers(server_wait).await),
@@ -123,6 +124,7 @@ pub(crate) async fn status_with_stalls(
         let unchosen = services.blocking(|services| unchosen_builds_problem(services));
         problems.extend(unchosen.await);
     }
+    problems.extend(public_url_problems(services));
     problems.extend(stalls.problems());
     if let Some(cluster) = services.cluster.get() {
         problems.extend(health::check_held_requests(&cluster.sources.held.stalled()));

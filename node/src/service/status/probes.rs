@@ -28,6 +28,8 @@ pub(crate) struct HealthProbes {
 pub(crate) enum ProbeFreshness {
     /// For a single request, such as one `status` command.
     Current,
+    /// For the admin's web page, which polls only while it is visible.
+    Watched,
     /// For a display that polls every few seconds. Providers bill each request to a bucket.
     Recent,
     /// For a response that must not wait: neither the bucket nor the clocks are probed.
@@ -54,11 +56,16 @@ impl HealthProbes {
         if freshness == ProbeFreshness::CachedOnly {
             return last.is_some_and(|(at, is_silent)| is_silent && at.elapsed() < AGE_SHORT);
         }
-        if freshness == ProbeFreshness::Recent
+        if freshness != ProbeFreshness::Current
             && let Some((at, is_silent)) = last
         {
             let is_down = is_silent || !shared.is_reachable();
-            if at.elapsed() < if is_down { AGE_SHORT } else { AGE_LONG } {
+            let age_max = match freshness {
+                _ if is_down => AGE_SHORT,
+                ProbeFreshness::Watched => AGE_WATCHED,
+                _ => AGE_LONG,
+            };
+            if at.elapsed() < age_max {
                 return is_silent;
             }
         }
@@ -90,7 +97,7 @@ impl HealthProbes {
     ) -> Option<i64> {
         let age_max = match freshness {
             ProbeFreshness::Current => AGE_SHORT,
-            ProbeFreshness::Recent => AGE_LONG,
+            ProbeFreshness::Watched | ProbeFreshness::Recent => AGE_LONG,
             ProbeFreshness::CachedOnly => {
                 let last = (*self.clocks.lock())?;
                 return last.ahead.filter(|_| last.compared_at.elapsed() < AGE_LONG);
@@ -120,4 +127,5 @@ pub(crate) const BUCKET_TIMEOUT: Duration = Duration::from_secs(2);
 const CLOCK_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long results are reused: briefly for `Current` or a bucket that is down, and long for other `Recent` requests.
 const AGE_SHORT: Duration = Duration::from_secs(5);
+const AGE_WATCHED: Duration = Duration::from_secs(10);
 const AGE_LONG: Duration = Duration::from_mins(2);
