@@ -1,6 +1,9 @@
 // Requests to the node, its latest description of itself, and the token, which lives in this tab alone.
 
 const KEY = "attic-node-token";
+const SESSION_KEY = "attic-node-session";
+const ENDED_KEY = "attic-node-ended-sessions";
+const ENDED_MAX = 100;
 const NO_ANSWER = "the node did not answer";
 
 /** The node answered, but with an error. */
@@ -20,14 +23,28 @@ export function setAbout(latest) {
   about = latest;
 }
 
-export const currentToken = () => sessionStorage.getItem(KEY);
+/** A page in the browser's history may have its own copy of the tab's storage, so all copies must learn of a sign-out. */
+const endedSessions = () => localStorage.getItem(ENDED_KEY)?.split(" ") ?? [];
+
+export function currentToken() {
+  const session = sessionStorage.getItem(SESSION_KEY);
+  if (session !== null && endedSessions().includes(session)) sessionStorage.clear();
+  return sessionStorage.getItem(KEY);
+}
+
 export const isSignedIn = () => currentToken() !== null;
-export const signOut = () => sessionStorage.removeItem(KEY);
+
+export function signOut() {
+  const session = sessionStorage.getItem(SESSION_KEY);
+  if (session !== null) localStorage.setItem(ENDED_KEY, [...endedSessions(), session].slice(-ENDED_MAX).join(" "));
+  sessionStorage.clear();
+}
 
 /** @param {string} pasted */
 export async function signIn(pasted) {
   const token = pasted.replace(/^\W*Bearer\s|[^!-~]|["'`]/gi, "");
   await call("GET about?shell=true", [], undefined, token);
+  sessionStorage.setItem(SESSION_KEY, crypto.getRandomValues(new Uint32Array(2)).join("-"));
   sessionStorage.setItem(KEY, token);
 }
 

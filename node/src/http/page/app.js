@@ -5,7 +5,7 @@ import { announce, banner, button, byId, card, changeView, field, form, h, note,
 import { machines } from "./machines.js";
 import { overview } from "./overview.js";
 import { paths } from "./paths.js";
-import { setup } from "./setup.js";
+import { askForToken, setup } from "./setup.js";
 import { tokens } from "./tokens.js";
 import { command } from "./words.js";
 
@@ -21,6 +21,8 @@ const outage = () => ({
 
 /** Whether the last health check has failed. */
 let isDown = false;
+/** Whether the page has gone into the browser's history. */
+let isHidden = false;
 
 function render() {
   /** @type {Record<string, View>} */
@@ -38,12 +40,13 @@ function render() {
   update(byId("views"), ...(isSignedIn() ? links : []));
   update(byId("account"), isSignedIn() ? button("Sign out", leave)
     : current ? h("a", { href: "#overview" }, "Sign in") : h("a", { href: "#use" }, "Use this cache"));
-  byId("view").replaceChildren(h("div", {}, ...(current ? views[current](parts) : signInView())));
-  document.title = `${current ?? "Sign in"} · ${about.machine ?? "attic-node"}`;
+  const fallback = isSignedIn() ? unavailableView : signInView;
+  byId("view").replaceChildren(h("div", {}, ...(current ? views[current](parts) : fallback())));
+  document.title = `${current ?? (isSignedIn() ? "Not available" : "Sign in")} · ${about.machine ?? "attic-node"}`;
 }
 
 function navigate() {
-  if (!about) return;
+  if (!about || isHidden) return;
   changeView();
   showHealth();
   render();
@@ -55,6 +58,11 @@ function leave() {
   location.replace(location.pathname);
 }
 
+const unavailableView = () => [
+  title("This view is not available"),
+  note(about.admin ? "Choose one from the list above." : "Your token opens the views in the list above. The others need the admin token."),
+];
+
 function signInView() {
   const token = h("input", { type: "password", required: "", autocomplete: "off" });
   const usualDirectory = about.service ? "/var/lib/attic-node" : "~/.local/share/attic-node";
@@ -63,6 +71,13 @@ function signInView() {
     await checkHealth();
     navigate();
   };
+  if (about.visitor) {
+    return [
+      title("Sign in to use this cache"),
+      card("1. Get a token", ...askForToken()),
+      card("2. Paste it", form([field("Token", token)], "Sign in", submit), note("It stays in this tab. The admin token works too.")),
+    ];
+  }
   return [
     title("Sign in to see this node at work"),
     note("The dashboard shows the builds and time that the cache has saved, the members and their traffic, and who stores each path."),
@@ -85,7 +100,7 @@ function showHealth() {
   const notices = isForOperator ? problems.filter(({ severity }) => severity === "notice") : [];
   const isOpen = byId("health").querySelector("details")?.open;
   update(byId("health"),
-    isHealthy && banner("good", "This node is healthy."),
+    isHealthy && !about.visitor && banner("good", "This node is healthy."),
     ...problems.filter(({ severity }) => severity !== "notice").map(show),
     notices.length > 0 && h("details", isOpen ? { open: "" } : {},
       h("summary", { class: "soft" }, notices.map(({ title }) => `${title}.`).join(" ")), ...notices.map(show)));
@@ -100,7 +115,7 @@ async function checkHealth() {
   try {
     const answer = await call("GET about?shell=true");
     // After a sign-in, a late response would bring the earlier rights back.
-    if (token !== currentToken()) return;
+    if (token !== currentToken() || isHidden) return;
     const isFirst = !about;
     const hasChanged = isFirst || isDown || outline(answer) !== outline(about);
     setAbout(answer);
@@ -112,7 +127,7 @@ async function checkHealth() {
     if (isFirst) render();
     else if (hasChanged) refreshFollowers();
   } catch (error) {
-    if (token !== currentToken()) return;
+    if (token !== currentToken() || isHidden) return;
     if (error instanceof Refusal && error.status === 403 && isSignedIn()) {
       signOut();
       announce(`You were signed out: ${error.message}.`, "error");
@@ -129,6 +144,18 @@ async function watchHealth() {
   setTimeout(watchHealth, 3000);
 }
 
+// The back/forward cache would show the page as it was, although its user may have signed out since.
+addEventListener("pagehide", () => {
+  isHidden = true;
+  document.title = "attic-node";
+  document.body.replaceChildren();
+});
+addEventListener("pageshow", ({ persisted }) => persisted && location.reload());
+// A duplicate of this tab has signed out.
+addEventListener("storage", () => {
+  const wasSignedIn = byId("views").hasChildNodes();
+  if (wasSignedIn && !isSignedIn()) leave();
+});
 addEventListener("hashchange", navigate);
 // The last check may be old, and a view that fails must not stand below "healthy".
 addEventListener("hashchange", checkHealth);

@@ -189,7 +189,10 @@ export function button(label, action, attributes = {}) {
 
 /** @param {Child[]} fields @param {string} label @param {() => unknown} action */
 export function form(fields, label, action) {
-  const element = h("form", {}, ...fields, h("button", { type: "submit" }, label));
+  const submit = h("button", { type: "submit" }, label);
+  // The action may be over before the second click of a double click.
+  submit.onclick = (event) => event.detail < 2;
+  const element = h("form", {}, ...fields, submit);
   element.onsubmit = (event) => {
     event.preventDefault();
     attempt(element, action);

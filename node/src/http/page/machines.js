@@ -8,11 +8,14 @@ import { adminCommand, bytes, date, shortId } from "./words.js";
 /** @type {Record<string, string>} */
 const TONES = { connected: "good", away: "away", banned: "error" };
 
+/** The pattern that stands for all public caches. */
+const PUBLIC = "-public";
+
 /** @param {string} text @param {Child[]} details */
 const withDetails = (text, ...details) => h("div", {}, text, ...details.map((it) => it && h("div", { class: "soft" }, it)));
 
 /** @param {string[]} patterns */
-const caches = (patterns) => (patterns.includes("*") ? "all" : patterns.join(", ").replace(/^-public\b/, "public caches") || "nothing");
+const caches = (patterns) => (patterns.includes("*") ? "all" : patterns.map((it) => (it === PUBLIC ? "public caches" : it)).join(", ") || "nothing");
 
 /** @param {Peer} peer */
 function route(peer) {
@@ -29,12 +32,15 @@ const fullName = ({ name, node }) => (name ? `${name} (${shortId(node)})` : node
 
 /** @param {Peer} peer @param {() => Promise<void>} reload */
 function editRights(peer, reload) {
-  const [read, write] = [peer.read, peer.write].map((list) => h("input", { value: list.join(" "), autocapitalize: "off", spellcheck: "false" }));
+  const [read, write] = [peer.read, peer.write].map((list) =>
+    h("input", { value: list.filter((it) => it !== PUBLIC).join(" "), autocapitalize: "off", spellcheck: "false" }));
+  const readsPublic = h("input", { type: "checkbox" });
+  readsPublic.checked = peer.read.includes(PUBLIC);
   const role = select(["member", "keeper", "administrator"]);
   role.value = peer.admin ? "administrator" : peer.role;
   const explanation = note("");
   role.onchange = () => {
-    read.disabled = write.disabled = role.value === "administrator";
+    readsPublic.disabled = read.disabled = write.disabled = role.value === "administrator";
     explanation.textContent = read.disabled
       ? "An administrator controls the cluster and reads every private cache. Only a new cluster undoes this against its will."
       : "Names of caches, with spaces between them; * matches any characters. A keeper writes the bucket.";
@@ -43,9 +49,10 @@ function editRights(peer, reload) {
   /** @param {HTMLInputElement} input */
   const words = (input) => input.value.split(/[\s,]+/).filter(Boolean);
   const save = async () => {
+    const reads = readsPublic.checked ? [PUBLIC, ...words(read)] : words(read);
     const reply = role.value === "administrator"
       ? await call("PUT peers/*/admin", [peer.node])
-      : await call("PATCH peers/*/rights", [peer.node], { role: role.value, read: words(read), write: words(write), demote: peer.admin });
+      : await call("PATCH peers/*/rights", [peer.node], { role: role.value, read: reads, write: words(write), demote: peer.admin });
     dialog.close();
     const isDemoted = peer.admin && role.value !== "administrator";
     const rest = isDemoted ? peer.state !== "connected" && "it is away, and if it has the cluster key, it keeps that until it is back"
@@ -53,7 +60,7 @@ function editRights(peer, reload) {
     conclude(`Saved the rights of ${fullName(peer)}${rest ? `; ${rest}` : ""}`, reply);
     await reload();
   };
-  const editor = form([field("Role", role), field("Reads", read), field("Writes", write), explanation], "Save", save);
+  const editor = form([field("Role", role), field("Reads", read), field("And all public caches", readsPublic), field("Writes", write), explanation], "Save", save);
   editor.append(button("Cancel", () => dialog.close()));
   const dialog = modal(`Rights of ${fullName(peer)}`, editor);
 }
@@ -112,9 +119,14 @@ function members(invitation) {
   return card("Members", list);
 }
 
-async function tickets() {
-  const known = about.in_cluster ? await call("GET cluster/tickets") : [];
-  const rows = known.filter(({ withdrawn }) => !withdrawn).map(({ id, uses_left, role, read, write, expires }) => ({
+async function validTickets() {
+  const known = await call("GET cluster/tickets");
+  return known.filter(({ withdrawn, uses_left }) => !withdrawn && uses_left !== 0);
+}
+
+/** @param {Answers["GET cluster/tickets"]} valid */
+function ticketTable(valid) {
+  const rows = valid.map(({ id, uses_left, role, read, write, expires }) => ({
     Ticket: h("code", {}, id),
     Admits: uses_left === undefined ? "any number" : `${uses_left} more`,
     Grants: withDetails(role, `reading ${caches(read)}`, `writing ${caches(write)}`),
@@ -139,16 +151,29 @@ function invitation() {
   const read = liveSelect(() => ["public caches", "all caches", ...names()]);
   const write = liveSelect(() => ["no cache", ...names()]);
   const result = h("div", { role: "status" });
+  /** The id of the ticket that `result` shows. @type {string | undefined} */
+  let shown;
+  const tickets = live(3, async () => {
+    const wasShown = shown;
+    const valid = about.in_cluster || wasShown ? await validTickets() : [];
+    if (wasShown && wasShown === shown && !valid.some(({ id }) => id === wasShown)) {
+      shown = undefined;
+      update(result, note("The ticket was used or withdrawn, and admits nobody any more."));
+    }
+    return ticketTable(valid);
+  });
   const invite = async () => {
     const terms = {
       role: "member",
-      read: [["-public", "*"][read.selectedIndex] ?? read.value],
+      read: [[PUBLIC, "*"][read.selectedIndex] ?? read.value],
       write: write.selectedIndex ? [write.value] : [],
       expires_seconds: 7 * 86400,
       uses: 1,
     };
     const command = await call("POST advice/install", [], terms);
+    const before = about.in_cluster || shown ? await validTickets() : [];
     const { ticket } = await call("POST cluster/invites", [], terms);
+    shown = (await validTickets()).find(({ id }) => !before.some((old) => old.id === id))?.id;
     update(result,
       prose("Run this on the new machine within 7 days, in a network from which it reaches this one. It works once; treat it like a password."),
       snippet(command.replace("TICKET", ticket)),
@@ -156,7 +181,7 @@ function invitation() {
       !about.service && prose("For a node in the foreground, run `attic-node join TICKET` instead."));
   };
   return card("Invite a machine", form([field("It may read", read), field("It may push to", write)], "Make a ticket", invite),
-    live(0, localCaches), result, live(3, tickets));
+    live(0, localCaches), result, tickets);
 }
 
 export function machines() {

@@ -43,7 +43,7 @@ async function caches() {
   const rows = about.caches.map((cache) => {
     const size = usage.find(({ name }) => name === cache.name);
     return {
-      Cache: h("a", { href: `#paths/${cache.name}` }, cache.name),
+      Cache: cache.rights.r ? h("a", { href: `#paths/${cache.name}` }, cache.name) : cache.name,
       Access: cache.public ? "public" : "private",
       ...(about.admin && { "On this node": size && `${count(size.paths, "path")}, ${bytes(size.file_bytes)}` }),
       Retention: cache.retention_seconds ? span(cache.retention_seconds) : "for ever",

@@ -100,6 +100,7 @@ function expires({ expiry, pins, referrer_pins }) {
     const names = [...new Set([...pins, ...referrer_pins])].join(", ");
     return `It does not expire while a pin keeps it${names && `: ${names}`}.`;
   }
+  if (expiry.at * 1000 <= Date.now()) return "It is overdue. Unless it is used, a coming collection removes it.";
   return expiry.when === "after" ? `Unless it is used, it expires after ${date(expiry.at)}.` : `It does not expire before ${date(expiry.at)}.`;
 }
 

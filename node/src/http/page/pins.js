@@ -34,6 +34,8 @@ export function pinForm(cache, path, proposal, reload) {
   const name = h("input", { required: "", value: proposal });
   const submit = async () => {
     const pin = name.value.trim();
+    // A browser would resolve these in the URL, so the node could not say why it refuses them.
+    if (/^\.{0,2}$/.test(pin)) throw new Error("a pin needs a name that does not begin with a dot");
     const set = async () => {
       conclude(`Pinned ${path} as ${pin}`, await call("PUT caches/*/pins/*", [cache, pin], { path }));
       await reload();

@@ -29,9 +29,10 @@ function platforms(url, keys) {
 
 /** @param {CacheView} cache */
 function byHand(cache) {
-  const url = new URL(cache.name, (isHere() && about.public_url) || location.href);
+  const publicUrl = isHere() && about.public_url;
+  const url = new URL(cache.name, publicUrl || location.href);
   const panel = h("div");
-  const needsToken = !cache.public || cache.needs_token;
+  const needsToken = !cache.public || (publicUrl ? cache.closed_at_public_url : cache.needs_token);
   const guess = navigator.userAgent.includes("Macintosh") ? "macOS" : isHere() && about.shell?.is_nixos ? "NixOS" : "Linux";
   /** @type {HTMLButtonElement[]} */
   const choices = [];
@@ -48,14 +49,28 @@ function byHand(cache) {
     h("div", { class: "row", role: "group", "aria-label": "Platform" }, ...choices),
     panel,
     needsToken && prose("Nix also needs your token for this cache. Make this the first line of its `netrc-file`, usually `/etc/nix/netrc`:"),
-    needsToken && snippet(`machine ${url.hostname} login x password TOKEN`));
+    needsToken && snippet(`machine ${url.hostname} login x password TOKEN`),
+    needsToken && prose(`On the node's machine, \`${tokenCommand(cache.name)}\` prints one.`));
 }
+
+/** @param {string} cache */
+const tokenCommand = (cache) => adminCommand(`token create --sub NAME --validity 1y --pull ${cache}`);
+
+/** What a colleague without a token has to do. @returns {Child[]} */
+export const askForToken = (cache = "main") => [
+  prose(`At this address, “${cache}” needs a token. Ask the person who runs this node for one. They run:`),
+  snippet(tokenCommand(cache)),
+  prose("Sign in with it to see the lines for Nix. Or, with attic-node installed, run this and paste it:"),
+  snippet(`attic-node login team ${quotedEndpoint()} -\nattic-node use team:${cache}`),
+];
 
 /** Whether the visitor is on the node's machine. */
 const isHere = () => /^(localhost|127(\.\d+){3}|\[::1\])$/.test(location.hostname);
 
 /** The node's address for this visitor, with the path below which a proxy serves it. */
 const endpoint = () => new URL(".", location.href).href.slice(0, -1);
+
+const quotedEndpoint = () => `'${endpoint().replaceAll("'", "%27")}'`;
 
 /** @param {Advice} advice @param {CacheView} cache */
 function fetching(advice, cache) {
@@ -80,7 +95,7 @@ function pushing(caches) {
   const panel = h("div");
   const show = () => update(panel, snippet(isDirect
     ? adminCommand(`push ${cache.value} ./result`)
-    : `ATTIC_NODE_TOKEN=TOKEN attic-node --endpoint '${endpoint().replaceAll("'", "%27")}' push ${cache.value} ./result`));
+    : `ATTIC_NODE_TOKEN=TOKEN attic-node --endpoint ${quotedEndpoint()} push ${cache.value} ./result`));
   cache.onchange = show;
   show();
   return card("Push your builds",
@@ -107,12 +122,14 @@ export function setup() {
   return [title("Use this Nix cache"), live(0, async () => {
     const advice = await call("GET advice", [], undefined, null);
     const caches = about.caches.filter((cache) => named ? cache.name === named : !isForeign(cache));
+    if (caches.length === 0 && about.visitor) return [card("You need a token", ...askForToken(/^[\w+-]+$/.test(named) ? named : undefined))];
     if (caches.length === 0) {
       return [h("p", {}, named ? `No public cache is called “${named}”.` : "This node has no public cache."), note("Sign in to see private caches.")];
     }
     return [
       note("Nix downloads from here what your colleagues have built already."),
       ...caches.map((cache) => card(`Fetch from “${cache.name}”`, fetching(advice, cache))),
+      about.visitor && !named && !caches.some(({ name }) => name === "main") && card("The team's own cache", ...askForToken()),
       pushing(caches),
       !about.service && !about.in_cluster && office(advice),
     ];

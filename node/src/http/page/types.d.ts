@@ -22,6 +22,7 @@ interface CacheView {
   name: string;
   public: boolean;
   needs_token?: boolean;
+  closed_at_public_url: boolean;
   shared: boolean;
   founded_as?: string;
   tenant: boolean;
@@ -46,6 +47,7 @@ interface About {
   version: string;
   public_url: string | null;
   admin: boolean;
+  visitor: boolean;
   service: boolean;
   in_cluster?: boolean;
   machine?: string;
