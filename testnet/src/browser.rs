@@ -44,11 +44,12 @@ impl ChromiumTab {
             "--disable-gpu",
             "--disable-component-update",
             "--hide-scrollbars",
+            "--enable-features=BackForwardCache",
         ];
         if rustix::process::geteuid().is_root() {
             args.push("--no-sandbox");
         }
-        let capabilities = json!({ "goog:chromeOptions": { "args": args } });
+        let capabilities = json!({ "goog:chromeOptions": { "args": args, "excludeSwitches": ["disable-back-forward-cache"] } });
         let session = browser.command(
             "",
             json!({ "capabilities": { "alwaysMatch": capabilities } }),
@@ -60,6 +61,10 @@ impl ChromiumTab {
     /// Loads a page.
     pub fn open(&self, url: &str) {
         self.command("/url", json!({ "url": url }));
+    }
+
+    pub fn go_back(&self) {
+        self.command("/back", json!({}));
     }
 
     /// The value of a JavaScript expression.

@@ -18,6 +18,7 @@ use testnet::tools;
 use crate::docs::example;
 
 mod members;
+mod visitors;
 
 pub(crate) struct HttpsFixture {
     url: &'static str,
@@ -194,6 +195,7 @@ pub(crate) fn public_url_config() -> String {
 fn localised(example: &str, dir: &TempDir, url: &str) -> String {
     let host = url.split([':', '/']).nth(3).unwrap();
     example
+        .replace("fullchain.pem", "cert.pem")
         .replace("/etc/ssl/cache.example.org", dir.path().to_str().unwrap())
         .replace("cache.example.org", host)
 }

@@ -7,7 +7,7 @@ use attic_node_core::api::cluster::PeerRoute;
 use attic_node_core::api::{PeerState, PeerView};
 use testnet::nix::random_path;
 use testnet::node::{ISOLATED, TestNode};
-use testnet::program::{soon, until};
+use testnet::program::{self, soon, until};
 use testnet::tinyproxy::TinyproxyServer;
 
 use crate::docs::example;
@@ -60,7 +60,7 @@ impl HttpsFixture {
     }
 
     /// Starts another node on the server's host, which trusts the server's certificate.
-    fn start_trusting(&self, config: &str) -> TestNode {
+    pub(super) fn start_trusting(&self, config: &str) -> TestNode {
         let authority = self.dir.path().join("ca.pem");
         let env = [("SSL_CERT_FILE", authority.to_str().unwrap())];
         TestNode::on_host(self.node.netns().clone(), config, &env)
@@ -71,7 +71,7 @@ impl HttpsFixture {
         self.node.run_ok(&args).stdout.trim().to_owned()
     }
 
-    fn join_laptop(&self, options: &[&str]) -> TestNode {
+    pub(super) fn join_laptop(&self, options: &[&str]) -> TestNode {
         let laptop = self.start_laptop("");
         laptop.run_ok(&["join", &self.invite(options)]);
         laptop
@@ -134,6 +134,23 @@ fn a_join_outlasts_a_bad_gateway() {
     let site = HttpsFixture::with_nginx_upstream(upstream, "1.1", WEBSOCKET_HEADERS);
     let laptop = site.join_laptop(&[]);
     assert!(wait_for_peer(&laptop, &site.node).url.is_some());
+}
+
+#[test]
+fn a_join_outlasts_a_hub_that_is_too_busy_for_its_first_dial() {
+    let site = HttpsFixture::with_nginx_below_a_path("1.1", WEBSOCKET_HEADERS);
+    let ticket = site.invite(&[]);
+    let laptop = site.start_laptop("");
+    site.node.freeze();
+    let joining = program::start(&mut laptop.cli().command(&["join", &ticket]));
+    // The frozen node accepts nothing, so each dial adds a connection to its queue.
+    until("a second dial", || {
+        let listed = program::run(&mut site.shell("ss -Hltn sport = :7745")).stdout;
+        let queued = listed.split_whitespace().nth(1).unwrap();
+        queued.parse::<u32>().unwrap() >= 2
+    });
+    site.node.thaw();
+    joining.wait().succeeds();
 }
 
 #[test]

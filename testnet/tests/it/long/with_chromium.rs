@@ -22,6 +22,7 @@ use crate::inspect::library_and_app;
 use crate::sharing::LONG_DEADLINE;
 
 mod changes;
+mod visitors;
 
 pub(crate) fn picture(browser: &ChromiumTab, name: &str) {
     browser.save_screenshots(&Path::new(env!("CARGO_TARGET_TMPDIR")).join("page"), name);
