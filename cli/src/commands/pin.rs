@@ -56,8 +56,13 @@ pub(super) async fn run(context: &Context, subcommand: PinCommand) -> Result<()>
             let pins = client.pins(&args.cache).await?;
             for pin in &pins {
                 if let Some(missing) = &pin.missing {
+                    let gap = if pin.missing_is_quarantined {
+                        "is quarantined: after building it anew on a machine that you trust"
+                    } else {
+                        "was removed: on a machine that has or builds it"
+                    };
                     ui.warn(format_args!(
-                        "the pin \"{}\" needs a path that was removed: on a machine that has or builds it, run `attic-node push {} {missing}`",
+                        "the pin \"{}\" needs a path that {gap}, run `attic-node push {} {missing}`",
                         pin.name, args.cache
                     ));
                 }

@@ -19,6 +19,9 @@ pub struct PinView {
     /// A removed path of its closure, with the store's directory. Only a list of pins has it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub missing: Option<String>,
+    /// Whether that path is quarantined.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub missing_is_quarantined: bool,
 }
 
 /// Sets a pin: the path becomes its newest revision. An omitted setting stays as it was.

@@ -104,7 +104,12 @@ async fn status_and_the_list_of_pins_name_a_needed_path_until_it_is_back() {
         let status: NodeStatus = node.api(Method::GET, "status").ok().await;
         let mut problems = status.problems.into_iter();
         let problem =
-            problems.find(|problem| problem.remedy.contains(&format!("push main {full}`")));
+            problems.find(|problem| problem.detail.contains(&format!("push main {full}`")));
+        assert!(
+            problem
+                .iter()
+                .all(|problem| !problem.remedy.contains("library"))
+        );
         let pins: Vec<PinView> = node.api(Method::GET, "caches/main/pins").ok().await;
         let missing = pins.into_iter().find_map(|pin| pin.missing);
         (problem.map(|problem| problem.severity), missing)

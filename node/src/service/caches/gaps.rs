@@ -14,10 +14,17 @@ use crate::service::Services;
 
 #[derive(Default)]
 pub(crate) struct CacheGaps {
-    /// Each gap, and whether its remover has taken it for unneeded.
-    pub(crate) paths: BTreeMap<StorePath, bool>,
+    pub(crate) paths: BTreeMap<StorePath, GapCause>,
     /// For each pinned path that cannot be fetched, one gap in its closure. That may be the path itself.
     pub(crate) of_pinned: BTreeMap<StorePath, StorePath>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum GapCause {
+    /// Its remover has taken it for unneeded.
+    Mistake,
+    Intent,
+    Quarantine,
 }
 
 /// `pins` are those of the cache.
@@ -61,40 +68,69 @@ pub(crate) fn find_gaps(
         gaps.of_pinned = gap_below;
     }
     for Pin { path, .. } in pins {
-        if !contents.has(path.hash())? && contents.removal(path.hash())?.is_some() {
+        if !contents.has(path.hash())?
+            && let Some(reason) = contents.removal(path.hash())?
+        {
+            gaps.paths
+                .entry(path.clone())
+                .or_insert(GapCause::of(reason));
             gaps.of_pinned.insert(path.clone(), path.clone());
         }
     }
     Ok(gaps)
 }
 
-/// The removed paths that Nix cannot get elsewhere, and whether each was taken for unneeded. Quarantined ones are left
-/// out, since they are meant to be missing.
+impl GapCause {
+    fn of(reason: RemovalReason) -> Self {
+        if reason == RemovalReason::Quarantine {
+            Self::Quarantine
+        } else {
+            Self::Intent
+        }
+    }
+}
+
+/// The quarantined paths, and the removed ones that Nix cannot get elsewhere.
 fn removed_paths(
     services: &Services,
     cache: &Cache,
     contents: &CacheContents<'_>,
-) -> Result<BTreeMap<StorePathHash, bool>, Failure> {
+) -> Result<BTreeMap<StorePathHash, GapCause>, Failure> {
     let mut paths = BTreeMap::new();
     if let Some((shared, cluster)) = services.as_shared(cache) {
         let removed = cluster.context.view.directory().removed_paths(shared.id);
         for (hash, marks) in removed {
             if marks.is_sole_source && !cluster.member.planner.is_awaiting_record((shared.id, hash))
             {
-                paths.insert(hash, marks.is_unneeded);
+                let cause = if marks.is_unneeded {
+                    GapCause::Mistake
+                } else {
+                    GapCause::Intent
+                };
+                paths.insert(hash, cause);
+            }
+        }
+        let view = &cluster.context.view;
+        let quarantined: Vec<_> = view.directory().quarantines(shared.id).collect();
+        for (hash, _) in quarantined {
+            if contents.removal(&hash)? == Some(RemovalReason::Quarantine)
+                && !contents.has(&hash)?
+            {
+                paths.insert(hash, GapCause::Quarantine);
             }
         }
         return Ok(paths);
     }
     // A local cache does not remember whether an upstream had signed a path.
     let mut upstreams = services.local.config.upstreams.iter();
-    if upstreams.any(|upstream| upstream.serves(&cache.name, cache.settings.public)) {
-        return Ok(paths);
-    }
+    let has_upstream =
+        upstreams.any(|upstream| upstream.serves(&cache.name, cache.settings.public));
     let reasons = services.local.removals.reasons(&cache.name);
     for (hash, reason) in reasons.map_err(Failure::internal)? {
-        if reason == RemovalReason::Removed && !contents.has(&hash)? {
-            paths.insert(hash, false);
+        let is_lost = reason == RemovalReason::Quarantine
+            || (reason == RemovalReason::Removed && !has_upstream);
+        if is_lost && !contents.has(&hash)? {
+            paths.insert(hash, GapCause::of(reason));
         }
     }
     Ok(paths)

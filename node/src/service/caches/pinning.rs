@@ -19,7 +19,7 @@ use crate::caches::Cache;
 use crate::cluster::paths::flush::deliver_log;
 use crate::cluster::paths::retention::pins::{PinError, members_needing_pin};
 use crate::service::Services;
-use crate::service::caches::gaps::find_gaps;
+use crate::service::caches::gaps::{GapCause, find_gaps};
 use crate::service::caches::manage::{change_caveats, require_write_access};
 use crate::service::caches::remove::await_record;
 use crate::sys::clock::unix_now;
@@ -210,12 +210,15 @@ pub(crate) fn list_pins(
     if pins.is_empty() {
         return Ok(Vec::new());
     }
-    let gaps = find_gaps(services, cache, &pins)?.of_pinned;
-    let view = |pin: Pin| PinView {
-        missing: gaps
-            .get(&pin.path)
-            .map(|gap| gap.full(&cache.settings.store_dir).to_string()),
-        ..pin_view(pin)
+    let gaps = find_gaps(services, cache, &pins)?;
+    let view = |pin: Pin| {
+        let gap = gaps.of_pinned.get(&pin.path);
+        PinView {
+            missing: gap.map(|gap| gap.full(&cache.settings.store_dir)),
+            missing_is_quarantined: gap.and_then(|gap| gaps.paths.get(gap))
+                == Some(&GapCause::Quarantine),
+            ..pin_view(pin)
+        }
     };
     Ok(pins.into_iter().map(view).collect())
 }
@@ -228,6 +231,7 @@ fn pin_view(pin: Pin) -> PinView {
         created_at: pin.created_at,
         published: pin.published,
         missing: None,
+        missing_is_quarantined: false,
     }
 }
 
