@@ -2,6 +2,7 @@
 //!
 //! No other reference is checked, since clients leave some out on purpose, such as those that an upstream has.
 
+use attic_p2p::record::RemovalReason;
 use attic_store::{PathInfo, StoreError, StorePath};
 
 use crate::api::ErrorKind;
@@ -10,6 +11,7 @@ use crate::caches::publish::PublishResult;
 use crate::caches::publish_error::PublishError;
 use crate::fetch::resolve::ClientLocation;
 use crate::service::push::Push;
+use crate::sys::task::blocking;
 
 /// The references of an upload by `nix copy`, without those that the cache has never had.
 #[derive(Default)]
@@ -95,6 +97,17 @@ impl Push {
             let found =
                 resolver.resolve_path(&self.cache, *reference.hash(), ClientLocation::Local);
             if found.await.is_err() {
+                let (push, hash) = (self.clone(), *reference.hash());
+                let removal =
+                    blocking(move || push.services.local.contents(&push.cache).removal(&hash));
+                if removal.await? == Some(RemovalReason::Quarantine) {
+                    let cache = self.cache.name.clone();
+                    return Err(PublishError::Quarantined {
+                        path: reference,
+                        cache,
+                    }
+                    .into());
+                }
                 let message = format!(
                     "{path} refers to {reference}, which the cache no longer has; to send that again, copy with \
                      --refresh, as Nix remembers what it sent before"
