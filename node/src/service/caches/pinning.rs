@@ -117,7 +117,13 @@ async fn set_revision(
             return Ok((pin, None));
         };
         let members = members_needing_pin(&cluster.context, &shared, pin.path.hash());
+        // An earlier attempt may have set the pin before the holders were seen to be gone.
+        let current = revisions(services, &cache, &pin.name)?.into_iter().next();
+        let is_set = current.is_some_and(|current| {
+            (&current.path, current.keep, current.published) == (&pin.path, pin.keep, pin.published)
+        });
         let members = members.map_err(|error| match error {
+            PinError::NoHolderConnected(_) | PinError::NoKeeper(_) if is_set => undelivered(hint),
             PinError::NoHolderConnected(_) | PinError::NoKeeper(_) => {
                 Failure::new(ErrorKind::Conflict, error)
             }
@@ -132,12 +138,16 @@ async fn set_revision(
     if let Some((cluster, members)) = shared
         && !deliver_log(&cluster.context, members).await.is_empty()
     {
-        let message = format!(
-            "the pin is set, but nodes that have or keep the path do not know of it yet: {hint}"
-        );
-        return Err(Failure::new(ErrorKind::Busy, message));
+        return Err(undelivered(hint));
     }
     Ok(pin_view(pin))
+}
+
+fn undelivered(hint: &str) -> Failure {
+    let message = format!(
+        "the pin is set, but nodes that have or keep the path do not know of it yet: {hint}"
+    );
+    Failure::new(ErrorKind::Busy, message)
 }
 
 /// Removes all revisions of a pin.
