@@ -180,13 +180,13 @@ pub(crate) enum CliCommand {
     /// In a cluster, this removes the paths for all members. To free only this machine's disk, give it
     /// a size cap with `install --size-cap` or `store.size-cap`.
     ///
-    /// The next garbage collection frees the disk space. Pinned paths are kept.
+    /// The next garbage collection frees the disk space. Pinned paths are kept. A path comes back if another
+    /// turns out to need it, unless you have named it with --force.
     Rm(RmArgs),
     /// Remove bad or suspect paths from a cache
     ///
     /// In a cluster cache the paths are removed from all nodes. Automatic pushes hold the same contents
-    /// back, even if they are built again. Naming a path to `push` restores it, and so does any push with
-    /// `nix copy` or attic's client.
+    /// back, even if they are built again. Only naming a path to `push` restores it.
     Quarantine(QuarantineArgs),
     /// Protect paths and their closures from eviction and removal
     #[command(subcommand)]
