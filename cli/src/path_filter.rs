@@ -127,13 +127,9 @@ pub(crate) fn explain(exclusion: &PathExclusion, name: impl Fn(&StorePath) -> St
     }
 }
 
-/// Explains why `--packages-only` leaves out a path that no package refers to. An empty output, such as the result of a
-/// test, is left out only if it was built with a private or quarantined path.
+/// Explains why `--packages-only` leaves out a path that no package refers to.
 pub(crate) fn explain_no_package(attributes: &PathAttributes) -> String {
     match attributes.kind {
-        PathKind::OtherBuild(_) if attributes.is_empty => {
-            "it is no package, and was built with a private or quarantined path".to_owned()
-        }
         PathKind::OtherBuild(reason) => format!("it is no package, as {}", reason.describe()),
         PathKind::Shell => "it has the variables of a shell".to_owned(),
         PathKind::Source | PathKind::Tree | PathKind::Package | PathKind::Download => {

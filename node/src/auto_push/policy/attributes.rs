@@ -40,8 +40,6 @@ pub struct PathAttributes {
     pub kind: PathKind,
     /// Whether it consists of at most 128 KiB of text and links.
     pub is_small_text: bool,
-    /// Whether it is an empty file or directory without references, as the result of a test is.
-    pub is_empty: bool,
     /// Whether it is small text with known inputs, such as a setup hook. If it was made only from such text and public
     /// paths, it is tooling. Many projects share that, so it holds no build back even if a private cache has it.
     pub may_be_tooling: bool,

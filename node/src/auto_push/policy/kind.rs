@@ -62,7 +62,6 @@ impl<'a, S: NixStoreReader> PathClassifier<'a, S> {
             input.attributes.personal_file = find_personal_file(&self.store.location(&input.path));
         }
         input.attributes.is_small_text = is_text;
-        input.attributes.is_empty = valid.is_some_and(|valid| self.is_empty(&valid.info));
         // A build is tooling only if it was made from tooling and public paths, so all its inputs must be known.
         input.attributes.may_be_tooling = match kind {
             PathKind::Source => is_text && !is_added_by_hand && !input.attributes.is_fetched,
@@ -165,14 +164,9 @@ impl<'a, S: NixStoreReader> PathClassifier<'a, S> {
     }
 
     fn is_small_text(&self, info: &PathInfo) -> bool {
-        is_built_and_at_most(info, TEXT_LEN_MAX)
+        // A NarSize of 0 stands for an output that Nix has yet to build. Its files say nothing so far.
+        (1..=TEXT_LEN_MAX).contains(&info.nar_size)
             && has_only_text(&self.store.location(&info.path)).unwrap_or(false)
-    }
-
-    fn is_empty(&self, info: &PathInfo) -> bool {
-        is_built_and_at_most(info, EMPTY_LEN_MAX)
-            && info.references.is_empty()
-            && has_no_contents(&self.store.location(&info.path)).unwrap_or(false)
     }
 
     fn input_derivations(&self, derivation: &str) -> Vec<StorePath> {
@@ -181,19 +175,6 @@ impl<'a, S: NixStoreReader> PathClassifier<'a, S> {
             .filter_map(|(path, _)| self.store.parse_path(path))
             .collect()
     }
-}
-
-/// A NarSize of 0 stands for an output that Nix has yet to build. Its files say nothing so far.
-fn is_built_and_at_most(info: &PathInfo, nar_size_max: u64) -> bool {
-    (1..=nar_size_max).contains(&info.nar_size)
-}
-
-fn has_no_contents(path: &Path) -> io::Result<bool> {
-    let metadata = path.symlink_metadata()?;
-    if metadata.is_dir() {
-        return Ok(fs::read_dir(path)?.next().is_none());
-    }
-    Ok(metadata.is_file() && metadata.len() == 0)
 }
 
 /// A symbolic link counts as text, and is not followed.
@@ -223,8 +204,6 @@ fn is_text(bytes: &[u8]) -> bool {
 
 /// The largest NAR that counts as small text. It is twice the size of `stdenv`'s setup script.
 const TEXT_LEN_MAX: u64 = 128 << 10;
-/// The size of the NAR of an empty file that is executable.
-const EMPTY_LEN_MAX: u64 = 144;
 /// Linux gives a process about 2 MiB of variables.
 const SHELL_LEN_MAX: u64 = 4 << 20;
 

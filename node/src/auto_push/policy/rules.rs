@@ -365,19 +365,11 @@ impl DecisionGraph<'_> {
                 }
             }
             PathKind::OtherBuild(_) if command == PushTrigger::Job => None,
-            PathKind::OtherBuild(_) if packages_only => {
-                // The result of a test reveals nothing, and spares others the test.
-                let is_sent = path.is_empty && !self.is_held_back(index);
-                (!is_sent).then_some(OmissionReason::NoPackage)
-            }
+            PathKind::OtherBuild(_) if packages_only => Some(OmissionReason::NoPackage),
             PathKind::OtherBuild(_) if of_shells.contains(&index) => Some(OmissionReason::OfShell),
             PathKind::OtherBuild(_) => self.private_tool_of(index).map(OmissionReason::UsesPrivate),
         };
         paths.iter().enumerate().map(omission).collect()
-    }
-
-    fn is_held_back(&self, index: usize) -> bool {
-        matches!(self.decisions[index].action, PushAction::HoldBack { .. })
     }
 
     /// The private path for which a script (small text) or a profile (`prefers_local`) is held back, so that it can be

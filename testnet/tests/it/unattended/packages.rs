@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use super::builder::{QueueingMachine, download, library, package, text_file, with};
+use super::builder::{QueueingMachine, download, package, text_file, with};
 use crate::docs::example;
 use crate::workstation::derivation;
 
@@ -124,23 +124,18 @@ fn a_build_stays_once_its_built_src_is_collected() {
 }
 
 #[test]
-fn an_empty_result_is_sent_unless_an_input_is_private() {
+fn the_empty_result_of_a_check_stays() {
     let builder = QueueingMachine::new();
-    builder.push("team", &builder.build(&library()));
-    let private = format!("library = {};", library());
     let builds = [
-        derivation("directory", "echo secret; /bin/mkdir $out"),
-        derivation("file", "echo secret; : > $out"),
-        derivation("link", "/bin/ln -s secret $out"),
-        derivation("named", "/bin/mkdir $out; : > $out/secret"),
-        with(&derivation("private", "/bin/mkdir $out"), &private),
-        package("package", "echo compiling; echo > $out"),
+        derivation("directory", "/bin/mkdir $out"),
+        derivation("file", ": > $out"),
+        package("package", ": > $out"),
     ];
     for build in builds {
         builder.build(&build);
     }
     builder.run(FLUSH).succeeds();
-    assert_eq!(builder.names_in_main(), ["directory", "file", "package"]);
+    assert_eq!(builder.names_in_main(), ["package"]);
     builder.flush().succeeds().prints("Nothing is queued");
 }
 

@@ -279,29 +279,6 @@ fn with_packages_only_any_other_path_goes_only_with_a_sent_package() {
 }
 
 #[test]
-fn with_packages_only_an_empty_output_is_sent_unless_it_would_be_held_back() {
-    let push = PushOptions {
-        packages_only: true,
-        ..push_by(Queue)
-    };
-    for (situation, expected) in [
-        (
-            "test queued no-src empty +driver; driver local",
-            "test sent",
-        ),
-        ("test queued no-src empty +lib; lib held", "test NoPackage"),
-        (
-            "test queued no-src empty +lib; lib quarantined",
-            "test NoPackage",
-        ),
-        ("test queued no-src empty excluded", "test Excluded"),
-        ("check queued empty +lib; lib held", "check Private(+lib)"),
-    ] {
-        assert_eq!(outcome(push, situation), expected, "{situation}");
-    }
-}
-
-#[test]
 fn without_packages_only_any_build_is_pushed_unless_only_a_shell_names_it() {
     check(&[
         (Queue, "image queued no-src", "image sent"),
@@ -556,7 +533,6 @@ fn parse_attributes(words: &[&str], names: &[&str]) -> PathAttributes {
                 attributes.is_small_text = true;
                 attributes.may_be_tooling = true;
             }
-            "empty" => attributes.is_empty = true,
             "of-shell" => attributes.is_used_by_shell = true,
             "fetched" => {
                 attributes.is_signed = true;
