@@ -15,4 +15,4 @@ pub mod packages_only;
 pub mod rebuilt;
 pub mod rules;
 pub mod substituters;
-mod working_tree;
+pub mod working_tree;

@@ -1,6 +1,8 @@
 //! The inputs of the policy for automatic pushes: the options of a push, and the attributes of each of its paths.
 //! `gather.rs` fills them in, and `rules.rs` decides from them. Paths refer to each other by their index in one list.
 
+use crate::auto_push::policy::working_tree::PersonalFile;
+
 /// The command that pushes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PushTrigger {
@@ -49,8 +51,8 @@ pub struct PathAttributes {
     pub is_signed: bool,
     /// Whether Nix has fetched it from a binary cache.
     pub is_fetched: bool,
-    /// The file that makes this [`PathKind::Tree`] somebody's working tree, such as `.git` or `.env`.
-    pub personal_file: Option<String>,
+    /// What makes this [`PathKind::Tree`] somebody's working tree.
+    pub personal_file: Option<PersonalFile>,
     /// Whether it comes from a private cache.
     pub privacy: PathPrivacy,
     /// Whether the cache has quarantined it.

@@ -23,6 +23,7 @@ use crate::auto_push::policy::inputs::{BuildInput, InputGraph};
 use crate::auto_push::policy::kind::PathClassifier;
 use crate::auto_push::policy::rules::{PushDecision, decide};
 use crate::auto_push::policy::substituters::{AnonymousClient, OpenAccess};
+use crate::auto_push::policy::working_tree::PersonalFile;
 use crate::auto_push::queue::QueueEntry;
 use crate::auto_push::queue::reservations::ExecReservations;
 use crate::config::nix_conf::takes_unsigned_paths;
@@ -278,11 +279,14 @@ impl AttributeGatherer {
         let BuildInput {
             path, attributes, ..
         } = &self.inputs.paths[tree];
-        let file = attributes.personal_file.as_deref().unwrap_or_default();
+        let file = attributes
+            .personal_file
+            .as_ref()
+            .map_or_default(PersonalFile::describe);
         if index == tree {
-            format!("it is a working tree, with the file {file}")
+            format!("it is a working tree, which {file}")
         } else {
-            format!("it comes from the working tree {path}, which has the file {file}")
+            format!("it comes from the working tree {path}, which {file}")
         }
     }
 

@@ -58,7 +58,7 @@ impl<'a, S: NixStoreReader> PathClassifier<'a, S> {
             (None, None) => PathKind::OtherBuild(NoPackageReason::MissingDerivation),
         };
         input.attributes.kind = kind;
-        if kind == PathKind::Tree {
+        if kind == PathKind::Tree && !input.attributes.is_signed {
             input.attributes.personal_file = find_personal_file(&self.store.location(&input.path));
         }
         input.attributes.is_small_text = is_text;

@@ -14,6 +14,7 @@ use crate::auto_push::policy::attributes::{
     NoPackageReason, PathAttributes, PathKind, PathPrivacy, PushOptions, PushTrigger,
     QuarantineMatch,
 };
+use crate::auto_push::policy::working_tree::PersonalFile;
 use crate::auto_push::queue::hold_back::HoldBackCause;
 
 #[cfg(test)]

@@ -540,7 +540,7 @@ fn parse_attributes(words: &[&str], names: &[&str]) -> PathAttributes {
             }
             "checkout" => {
                 attributes.kind = PathKind::Tree;
-                attributes.personal_file = Some(".env".to_owned());
+                attributes.personal_file = Some(PersonalFile::Variables(".env".to_owned()));
             }
             "served" => attributes.is_published = true,
             "silent" => attributes.privacy = PathPrivacy::Unconfirmed,
