@@ -82,6 +82,23 @@ pub fn src_values(derivation: &str) -> Vec<String> {
     values
 }
 
+/// The attribute `atticNodePublish`, by which a project says whether a build may be shared. Nix writes `true` as "1",
+/// and `false` as the empty text. Any unclear value counts as `false`.
+pub fn publish_attribute(derivation: &str) -> Option<bool> {
+    const NAME: &str = "atticNodePublish";
+    if !derivation.contains(NAME) {
+        return None;
+    }
+    let value = match variable(derivation, "__json") {
+        Some(json) => serde_json::from_str::<Value>(&json)
+            .ok()?
+            .get(NAME)?
+            .clone(),
+        None => Value::String(variable(derivation, NAME)?),
+    };
+    Some(value == true || value == "1" || value == "true")
+}
+
 /// The value of one of the builder's variables, which are the last list.
 ///
 /// **Source**: `printString` in Nix's `derivations.cc`. It escapes quotation marks, so no value can
@@ -151,6 +168,25 @@ mod tests {
     use proptest::test_runner::RngSeed;
 
     use super::*;
+
+    #[test]
+    fn the_publish_attribute_is_read_in_both_forms_and_not_from_a_script() {
+        for (variables, expected) in [
+            (r#"("atticNodePublish","1")"#, Some(true)),
+            (r#"("atticNodePublish","")"#, Some(false)),
+            (r#"("atticNodePublish","no")"#, Some(false)),
+            (r#"("__json","{\"atticNodePublish\":true}")"#, Some(true)),
+            (r#"("__json","{\"atticNodePublish\":false}")"#, Some(false)),
+            (
+                r#"("__json","{\"meta\":{\"atticNodePublish\":true}}")"#,
+                None,
+            ),
+            (r#"("text","(\"atticNodePublish\",\"1\")")"#, None),
+        ] {
+            let derivation = format!(r#"Derive([],[],[],"s","b",[],[{variables}])"#);
+            assert_eq!(publish_attribute(&derivation), expected, "{variables}");
+        }
+    }
 
     #[test]
     fn the_outputs_of_a_derivation_are_read_from_it() {

@@ -24,6 +24,7 @@ use attic_store::derivation::allows_substitutes;
 use attic_store::narinfo::NarInfo;
 use attic_store::{PathInfo, StoreDir, StorePath, StorePathHash};
 use futures::future::join_all;
+use serde_json::Value;
 
 use crate::client::Client;
 use crate::doctor::nix::enable_cache_hint;
@@ -35,7 +36,7 @@ use crate::exit::{CliError, Result};
 use crate::format::{chain, count, span};
 use crate::machine::caches::substituter;
 use crate::machine::unit::{push_filter, pusher_cache};
-use crate::nix::program::{nix_command, stdout_of};
+use crate::nix::program::{nix, nix_command, stdout_of};
 use crate::nix::settings::NixSettings;
 use crate::nix::{LocalPath, LocalStore, QueryExtent, is_derivation};
 use crate::path_filter::explain;
@@ -98,7 +99,7 @@ impl<'a> PathDiagnoser<'a> {
             retention.extend(history::retention_lines(self.viewer, self.caches, path).await);
         }
         for path in &paths {
-            let explained = self.explain(&requested.path, path, &mut needed_paths);
+            let explained = self.explain(requested, path, &mut needed_paths);
             let (more_findings, more_problems) = explained.await?;
             problems.extend(more_problems);
             if !more_findings.is_empty() {
@@ -187,14 +188,13 @@ impl<'a> PathDiagnoser<'a> {
     }
 
     /// Returns where the path is and who pushed it, if the node serves it, and all that keeps Nix from fetching it.
-    /// `subject` is the path or its derivation.
     async fn explain(
         &self,
-        subject: &StorePath,
+        requested: &RequestedPath,
         path: &StorePath,
         needed_paths: &mut PathsToFetch<'a>,
     ) -> Result<(Vec<String>, Vec<Problem>)> {
-        let mut derivation = derivation_of(subject);
+        let mut derivation = derivation_of(&requested.path);
         let (cache, served) = match self.find_serving_cache(path).await? {
             Ok(found) => found,
             // Any advice on how to get a quarantined path offered would undo the quarantine.
@@ -230,12 +230,31 @@ impl<'a> PathDiagnoser<'a> {
                     problems.push(problem);
                 } else if let Some(problem) = self.not_offered_now(path.name(), &diagnoses).await {
                     problems.push(problem);
+                } else if !self.is_admin && shell::is_fetched_here(path) {
+                    let title = format!("{} is in no cache that you may read", path.name());
+                    let hint = "This machine has fetched it. Run this with sudo to check the private caches too.";
+                    problems.push(Warning.of(title, "", hint));
                 } else {
                     let unbuilt = derivation.filter(|_| !is_here(path));
                     let no_package = unbuilt.as_ref().and_then(shell::no_package_reason);
                     problems.extend(why_not_offered(path, &diagnoses, no_package));
                 }
-                problems.extend(history::same_name_notices(self.viewer, self.caches, path).await);
+                let same_names = history::same_name_notices(self.viewer, self.caches, path).await;
+                if !same_names.is_empty()
+                    && requested
+                        .flake
+                        .as_deref()
+                        .is_some_and(has_uncommitted_changes)
+                {
+                    let title = "Your checkout has uncommitted changes, so probably nobody else has built this";
+                    problems.push(Notice.of(
+                        title,
+                        "",
+                        "Run `git stash` to get the build of the last commit.",
+                    ));
+                } else {
+                    problems.extend(same_names);
+                }
                 return Ok((Vec::new(), problems));
             }
         };
@@ -432,7 +451,8 @@ impl<'a> PathDiagnoser<'a> {
             .caches
             .first()
             .map(|cache| UpstreamKeys::all_for_cache(cache));
-        let Some(why) = shell::why_kept_here(path, packages_only, upstream.unwrap_or_default())?
+        let Some((why, remedy)) =
+            shell::why_kept_here(path, packages_only, upstream.unwrap_or_default())?
         else {
             return Ok(None);
         };
@@ -442,8 +462,9 @@ impl<'a> PathDiagnoser<'a> {
             format!("{} stays on this machine", path.name()),
             why,
             format!(
-                "It may hold passwords. If all readers of the cache may see it and all that it refers to, run `attic-node push {cache} {}`.",
-                full_path(path)
+                "It may hold passwords. If all readers of the cache may see it and all that it refers to, run `attic-node push {cache} {}`.{}",
+                full_path(path),
+                remedy.map_or_default(|remedy| format!(" To share later builds, {remedy}."))
             ),
         )))
     }
@@ -771,8 +792,9 @@ fn why_not_offered(
         let mut hint = "Unless Nix finds it in another cache, such as cache.nixos.org, somebody has to build it, and then push it or share their builds. Private caches were checked only if you may read them.".to_owned();
         if let Some(reason) = no_package {
             hint = format!(
-                "A machine with --packages-only never pushes or shares it by itself: it is no package, as {}. {hint}",
-                reason.describe()
+                "A machine with --packages-only never pushes or shares it by itself: it is no package, as {}. To change that, {}. {hint}",
+                reason.describe(),
+                shell::SET_ATTRIBUTE
             );
         }
         let has_unqueried = |diagnosis: &PathDiagnosis| !diagnosis.unasked.is_empty();
@@ -979,6 +1001,18 @@ fn query_nix_store(option: &str, path: &StorePath) -> Vec<StorePath> {
     lines
         .filter_map(|line| StorePath::parse_full(&StoreDir::default(), line).ok())
         .collect()
+}
+
+/// Whether a flake output comes from a git checkout that Nix calls dirty.
+fn has_uncommitted_changes(output: &str) -> bool {
+    let flake = output.split('#').next().unwrap_or_default();
+    let mut command = nix("nix-command flakes");
+    command.args(["flake", "metadata", "--json", "--offline", "--", flake]);
+    let metadata =
+        stdout_of(&mut command).and_then(|text| serde_json::from_str::<Value>(&text).ok());
+    metadata.is_some_and(|metadata| {
+        metadata["locked"]["type"] == "git" && metadata["revision"].is_null()
+    })
 }
 
 fn is_here(path: &StorePath) -> bool {

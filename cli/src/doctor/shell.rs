@@ -9,6 +9,7 @@ use attic_node_core::auto_push::policy::attributes::{NoPackageReason, PathKind};
 use attic_node_core::auto_push::policy::kind::PathClassifier;
 use attic_node_core::auto_push::policy::local_builds::gather_offline;
 use attic_node_core::auto_push::policy::rules::PushAction;
+use attic_node_core::auto_push::policy::working_tree::PersonalFile;
 use attic_store::StorePath;
 use attic_store::derivation::{allows_substitutes, inputs, is_shell};
 use attic_store::nix_store_reader::{NixStoreReader, ValidPath};
@@ -61,13 +62,20 @@ pub(super) fn no_package_reason(derivation: &StorePath) -> Option<NoPackageReaso
     }
 }
 
-/// Why automatic pushes leave out a path that was built on this machine, if it may contain secrets. Nix is queried for
-/// the path alone, without its closure.
+/// Whether this machine has the path from some cache.
+pub(super) fn is_fetched_here(path: &StorePath) -> bool {
+    let closure = LocalStore::assumed().closure(&BTreeSet::from([path.clone()]));
+    let mut paths = closure.into_iter().flatten();
+    paths.any(|valid| valid.info.path == *path && valid.is_fetched_with_key(|_| true))
+}
+
+/// Why automatic pushes leave out a path that was built on this machine, if it may contain secrets, and what
+/// would share its later builds. Nix is queried for the path alone, without its closure.
 pub(super) fn why_kept_here(
     path: &StorePath,
     packages_only: bool,
     upstream: UpstreamKeys,
-) -> Result<Option<String>, NixError> {
+) -> Result<Option<(String, Option<String>)>, NixError> {
     let store = LocalStore::system();
     let mut found = store.query(&BTreeSet::from([path.clone()]), QueryExtent::Paths)?;
     let Some(valid) = found.paths.pop().map(ValidPath::from) else {
@@ -79,16 +87,30 @@ pub(super) fn why_kept_here(
     let gatherer = gather_offline(&store, valid, packages_only, upstream)?;
     let decision = gatherer.decide().swap_remove(0);
     let attributes = &gatherer.inputs.paths[0].attributes;
-    Ok(match (decision.working_tree, attributes.kind) {
-        (Some(tree), _) => Some(gatherer.explain_working_tree(0, tree)),
-        (None, PathKind::OtherBuild(_) | PathKind::Shell | PathKind::Download)
+    Ok(match (decision.kept_by, attributes.kind) {
+        (Some(origin), _) => {
+            let file = gatherer.inputs.paths[origin]
+                .attributes
+                .personal_file
+                .as_ref();
+            Some((
+                gatherer.explain_kept(0, origin),
+                file.map(PersonalFile::remedy),
+            ))
+        }
+        (None, kind @ (PathKind::OtherBuild(_) | PathKind::Shell | PathKind::Download))
             if packages_only && decision.action != PushAction::Send =>
         {
-            Some(format!(
+            let why = format!(
                 "--packages-only leaves it out: {}",
                 explain_no_package(attributes)
-            ))
+            );
+            let is_unread = kind == PathKind::OtherBuild(NoPackageReason::MissingDerivation);
+            let remedy = (kind != PathKind::Shell && !is_unread).then(|| SET_ATTRIBUTE.to_owned());
+            Some((why, remedy))
         }
         (None, _) => None,
     })
 }
+
+pub(super) const SET_ATTRIBUTE: &str = "give its derivation `atticNodePublish = true`";

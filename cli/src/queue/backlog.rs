@@ -37,13 +37,13 @@ impl Backlog {
 
     /// Adds a path. An existing entry is kept, unless it has failed and the new entry comes from a build (it names a
     /// derivation): either the old one was only queued as a reference, or Nix has just built the path again. A CI
-    /// job's own entry also replaces that of another user.
+    /// job's own entry also replaces that of another user, and a named one replaces any.
     pub(crate) fn add(&mut self, path: StorePath, entry: QueueEntry) {
         let is_new = self.entries.get(&path).is_none_or(|old| {
             let is_built_again = old.failures > 0
                 && entry.derivation.is_some()
                 && (old.derivation.is_none() || entry.failures == 0);
-            is_built_again || (old.is_of_other_user && !entry.is_of_other_user)
+            is_built_again || entry.is_named || (old.is_of_other_user && !entry.is_of_other_user)
         });
         if is_new {
             self.entries.insert(path, entry);

@@ -5,7 +5,6 @@
 //! nothing back. Builds that are not packages, such as dotfiles and development shells, may contain secrets.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
 
 use attic_node_core::api::PushPlanReply;
 use attic_node_core::api::path_filter::PathExclusion;
@@ -17,12 +16,10 @@ use attic_node_core::auto_push::policy::rules::{
 };
 use attic_node_core::auto_push::queue::hold_back::{HoldBackCause, HoldBackReason};
 use attic_node_core::auto_push::queue::kept_local::KeptBuild;
-use attic_node_core::config::nix_conf::trusted_keys;
-use attic_store::{CacheName, StoreDir, StorePath, TrustedKeys};
+use attic_store::{CacheName, StoreDir, StorePath};
 
 use crate::path_filter::{explain, explain_no_package};
 use crate::push::plan::PlannedPushPath;
-use crate::shell::quote;
 
 /// Paths are identified by index. The first indices, those in `planned`, are the batch's closure. The rest are only
 /// build inputs, which no result needs at run time.
@@ -125,69 +122,91 @@ impl BatchEvaluation {
             return None;
         };
         let reason = cause.reason(&self.at(index).path, &self.at(needed).path, is_input);
-        let unserved = self.gatherer.unserved.get(&needed);
-        Some(match unserved.map(|unserved| &unserved.silent_cache) {
-            Some(Some(cache)) => format!("{reason}, as {cache} does not answer"),
-            Some(None) => format!("{reason}, as none serves it without a login"),
-            None => reason,
-        })
+        let attributes = &self.at(needed).attributes;
+        Some(
+            match (
+                cause,
+                self.gatherer.unserved.get(&needed),
+                &attributes.personal_file,
+            ) {
+                (HoldBackCause::WorkingTree, _, Some(file)) => {
+                    format!("{reason} and {}", file.describe())
+                }
+                (HoldBackCause::Private | HoldBackCause::Unknown, Some(unserved), _) => {
+                    format!("{reason}, as {}", unserved.describe())
+                }
+                _ => reason,
+            },
+        )
     }
 
-    /// Explains why the path at `index` is held back, and what the user can do. It suggests no push that brings back a
+    /// Explains why the path at `index` is held back, with one remedy. It suggests no push that brings back a
     /// quarantined path which Nix has not built again. The path at fault, `needed`, is the path itself, a reference or
-    /// (`is_input`) an input.
+    /// an input.
     pub(super) fn explain_hold(
         &self,
         index: usize,
         cache: &CacheName,
         store_dir: &StoreDir,
     ) -> Option<(HoldBackReason, String)> {
-        let PushAction::HoldBack {
-            cause,
-            needed,
-            is_input,
-        } = self.decisions[index].action
-        else {
+        let PushAction::HoldBack { cause, needed, .. } = self.decisions[index].action else {
             return None;
         };
-        let push = format!(
-            "`attic-node push {cache} {}`",
-            self.arguments_to_send(index, store_dir)
-        );
-        let is_reproduced = self.at(needed).attributes.quarantined == QuarantineMatch::Reproduced;
-        let is_fetched = self.gatherer.unserved.contains_key(&needed);
-        let skip = self.command_to_skip(needed, cache, store_dir);
-        let mut hint = match (cause, &skip) {
-            (HoldBackCause::Private, _) => format!(
-                "\"{cache}\" is public; push to a private cache instead, or publish it with {push}"
-            ),
-            (HoldBackCause::Quarantined, _) if is_reproduced => format!(
-                "Nix has built the same bytes again; if they are harmless, publish this path with {push}"
-            ),
-            (HoldBackCause::Quarantined, _) if is_input => format!(
-                "may be harmful; delete both from this machine's store and build them again, or if you trust \
-                 this build, publish it with {push}"
-            ),
-            (HoldBackCause::Quarantined, _) => STILL_IN_STORE_HINT.to_owned(),
-            (HoldBackCause::Unknown, Some(_)) => "it waits for an answer".to_owned(),
-            (HoldBackCause::Unknown, None) if is_fetched => {
+        let arguments = self.arguments_to_send(index, store_dir);
+        let push = format!("publish it with `attic-node push {cache} {arguments}`");
+        let is_own = self.at(index).path == self.at(needed).path;
+        let remedy = match cause {
+            HoldBackCause::Private
+                if let Some(downloads) = self.private_downloads(index, store_dir) =>
+            {
                 format!(
-                    "it waits for an answer; if anybody may read that cache, publish it with {push}"
+                    "if its downloads are no secret, publish them for all builds with `attic-node push {cache} {downloads}`"
                 )
             }
-            (HoldBackCause::Unknown, None) => PRIVACY_UNKNOWN_HINT.to_owned(),
+            HoldBackCause::Private | HoldBackCause::WorkingTree => {
+                format!("if all readers of \"{cache}\" may have that, {push}")
+            }
+            HoldBackCause::Quarantined
+                if self.at(needed).attributes.quarantined == QuarantineMatch::Reproduced =>
+            {
+                format!("Nix has built the same bytes again, so if they are harmless, {push}")
+            }
+            HoldBackCause::Quarantined => {
+                let paths = BTreeSet::from(
+                    [index, needed].map(|index| self.at(index).path.full(store_dir)),
+                );
+                let paths = Vec::from_iter(paths).join(" ");
+                format!(
+                    "remove the links to it, run `nix-store --delete {paths}`, and build it again"
+                )
+            }
+            HoldBackCause::Unknown if self.gatherer.unserved.contains_key(&needed) => {
+                format!("it waits for an answer, or you can {push}")
+            }
+            HoldBackCause::Unknown => PRIVACY_UNKNOWN_HINT.to_owned(),
         };
-        if cause == HoldBackCause::Private && is_input {
-            hint.extend(self.advice_on_inputs(index, cache, store_dir));
+        let reason = format!("{}; {remedy}", self.hold_reason(index)?);
+        Some((HoldBackReason { cause, is_own }, reason))
+    }
+
+    /// The downloads that hold a build back, if nothing else does. A private project may only have been the first to
+    /// fetch them. `None` also if the reasons of the batch would get too long.
+    fn private_downloads(&self, build: usize, store_dir: &StoreDir) -> Option<String> {
+        let mut causes = self.deps_of([build], |_| true);
+        causes.retain(|index| self.is_private_non_tooling(*index));
+        let is_download = |index: &usize| {
+            let input = self.at(*index);
+            input.attributes.kind == PathKind::Download && input.valid.is_some()
+        };
+        if causes.is_empty() || causes.contains(&build) || !causes.iter().all(is_download) {
+            return None;
         }
-        if let Some(skip) = skip {
-            hint += &format!(
-                "; if anybody may read that cache, `{skip}` releases all builds from its paths"
-            );
-        }
-        let is_own = self.at(index).path == self.at(needed).path;
-        let status = HoldBackReason { cause, is_own };
-        Some((status, format!("{}, and {hint}", self.hold_reason(index)?)))
+        let held_back = (0..self.planned.len()).filter(|index| self.is_held_back(*index));
+        let paths: Vec<String> = causes
+            .iter()
+            .map(|index| self.at(*index).path.full(store_dir))
+            .collect();
+        (paths.len() * held_back.count() <= NAMED_INPUTS_MAX).then(|| paths.join(" "))
     }
 
     /// The arguments with which `push` sends the path at `index`: that path, and all that it needs and is held back.
@@ -209,68 +228,6 @@ impl BatchEvaluation {
         named.into_iter().map(full).collect::<Vec<_>>().join(" ")
     }
 
-    /// The command that declares the cache of a fetched path public. `None` unless nix.conf has that cache's key.
-    fn command_to_skip(
-        &self,
-        index: usize,
-        cache: &CacheName,
-        store_dir: &StoreDir,
-    ) -> Option<String> {
-        let info = &self.gatherer.unserved.get(&index)?.info;
-        let trusted: TrustedKeys = trusted_keys(Path::new("/")).into_iter().collect();
-        let key = trusted.verify(&info.fingerprint(store_dir), &info.signatures)?;
-        // The option replaces the list.
-        let mut command = format!("attic-node cache configure {cache}");
-        for key in self.reply.skip_signed_by.iter().chain([&key.to_string()]) {
-            command += &format!(" --skip-signed-by {}", quote(key));
-        }
-        Some(command)
-    }
-
-    /// Suggests one command that publishes a build's private inputs. Of their own inputs it names only downloads, so
-    /// that no private source tree is published. `None` if Nix has deleted one, or the advice would be too long.
-    fn advice_on_inputs(
-        &self,
-        build: usize,
-        cache: &CacheName,
-        store_dir: &StoreDir,
-    ) -> Option<String> {
-        let mut inputs = self.deps_of([build], |index| !self.is_private_non_tooling(index));
-        let downloads = self.deps_of([build], |_| true).into_iter().filter(|index| {
-            let input = self.at(*index);
-            input.attributes.kind == PathKind::Download && input.valid.is_some()
-        });
-        inputs.extend(downloads);
-        inputs.retain(|index| self.is_private_non_tooling(*index));
-        // `push` sends a private reference only if that is named too.
-        let closure = self.deps_of(inputs.clone(), |_| false).into_iter();
-        let references: Vec<usize> = closure
-            .filter(|index| self.decisions[*index].is_private)
-            .collect();
-        inputs.extend(references);
-        let held_back = (0..self.planned.len()).filter(|index| self.is_held_back(*index));
-        if inputs.len() * held_back.count() > NAMED_INPUTS_MAX {
-            return None;
-        }
-        let mut command = format!("attic-node push {cache}");
-        let mut options = "";
-        for index in &inputs {
-            let info = &self.at(*index).valid.as_ref()?.info;
-            command += &format!(" {}", info.path.full(store_dir));
-            // A plain push would skip an input that an upstream has signed.
-            if self.gatherer.upstream.key_name(info, store_dir).is_some() {
-                options = " --no-closure --ignore-upstream-cache-filter";
-            }
-        }
-        let advice = match inputs.len() {
-            1 => "that input, publish the input".to_owned(),
-            len => format!("its {len} private inputs, if none is secret, publish the inputs"),
-        };
-        Some(format!(
-            "; to free all builds from {advice} with `{command}{options}`"
-        ))
-    }
-
     /// Why the path at `index` is left out, if the user should be told.
     pub(crate) fn explain_omission(&self, index: usize) -> Option<String> {
         let PushAction::LeaveOut(omission) = self.decisions[index].action else {
@@ -288,7 +245,11 @@ impl BatchEvaluation {
                 "it records a shell that refers to {}, a source directory of this machine",
                 self.at(tree).path
             ),
-            OmissionReason::WorkingTree(tree) => self.gatherer.explain_working_tree(index, tree),
+            OmissionReason::KeptBy(origin) => {
+                let reason = self.gatherer.explain_kept(index, origin);
+                let file = self.at(origin).attributes.personal_file.as_ref();
+                reason + &file.map_or_default(|file| format!("; to share it, {}", file.remedy()))
+            }
             OmissionReason::NoPackage | OmissionReason::Download => explain_no_package(attributes),
             OmissionReason::OfShell => "it is no package, and a shell names it".to_owned(),
             OmissionReason::UsesPrivate(tool) => format!(
@@ -318,8 +279,10 @@ impl BatchEvaluation {
             return None;
         }
         let reason = match self.decisions[index].action {
-            PushAction::LeaveOut(OmissionReason::NoPackage | OmissionReason::Shell) => None,
-            PushAction::LeaveOut(OmissionReason::WorkingTree(_)) => self.explain_omission(index),
+            PushAction::LeaveOut(OmissionReason::NoPackage | OmissionReason::Shell) => attributes
+                .is_small_text
+                .then(|| KeptBuild::SMALL_TEXT.to_owned()),
+            PushAction::LeaveOut(OmissionReason::KeptBy(_)) => self.explain_omission(index),
             _ => return None,
         };
         let path = path.clone();
@@ -356,7 +319,5 @@ impl BatchEvaluation {
 const NAMED_INPUTS_MAX: usize = 100_000;
 /// The most paths that the command in one path's reason names.
 const NAMED_PATHS_MAX: usize = 8;
-const STILL_IN_STORE_HINT: &str =
-    "is still in this machine's store; delete it there and build it again";
-const PRIVACY_UNKNOWN_HINT: &str = "no member that can tell is on; it waits for an administrator, or for a \
-    member that reads the private caches";
+const PRIVACY_UNKNOWN_HINT: &str =
+    "it waits until an administrator is on, or a member that reads the private caches";

@@ -172,7 +172,11 @@ impl PerRunQueues {
                 .get(&path)
                 .is_none_or(|entry| entry.is_of_other_user)
             {
-                batch.insert(path, QueueEntry::new(unix_now()));
+                let entry = QueueEntry {
+                    is_named: true,
+                    ..QueueEntry::new(unix_now())
+                };
+                batch.insert(path, entry);
             }
         }
         self.add(store, &batch)

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use attic_node_core::auto_push::queue::dropped::BuildDropCause;
+use attic_node_core::auto_push::queue::hold_back::HoldBackCause;
 use attic_store::store_path::StorePath;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
@@ -189,7 +190,11 @@ fn remaining(
         if !targets.contains(path) {
             continue;
         }
-        let is_retried = retry.waits_for_node && entry.since >= retry.retries_since;
+        // Only a user can release a working tree.
+        let is_final = entry
+            .hold
+            .is_some_and(|hold| hold.cause == HoldBackCause::WorkingTree);
+        let is_retried = retry.waits_for_node && entry.since >= retry.retries_since && !is_final;
         if entry.failures >= if is_retried { FAILURES_MAX } else { 1 } {
             failed.push((path.clone(), entry.reason.clone().unwrap_or_default()));
         } else {

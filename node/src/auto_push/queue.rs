@@ -44,6 +44,12 @@ pub struct QueueEntry {
     /// Whether the build is in a CI job's queue although another user of the machine has started it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_of_other_user: bool,
+    /// Whether it only may be another user's, because the Nix daemon does not tell.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_user_unknown: bool,
+    /// Whether it was given as an argument to `ci finish`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_named: bool,
     /// Attempts in a row that failed because of this path.
     #[serde(default)]
     pub failures: u32,

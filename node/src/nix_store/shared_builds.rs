@@ -175,8 +175,7 @@ impl SharedBuildFilter {
         }
         let evaluator = self.evaluator(privacy, cache, DeliveryRoute::SharedStore);
         let decision = evaluator.evaluate(catalog, valid);
-        if !decision.is_ok_and(|found| found.bad_inputs.is_empty() && found.working_tree.is_none())
-        {
+        if !decision.is_ok_and(|found| found.bad_inputs.is_empty() && found.kept_by.is_none()) {
             return true;
         }
         let mut clean_builds = self.clean_builds.lock();

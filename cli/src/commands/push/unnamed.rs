@@ -1,4 +1,4 @@
-//! Keeps private and quarantined paths out of a push unless they are among its arguments.
+//! Keeps private paths, quarantined paths and working trees out of a push unless they are among its arguments.
 
 use std::collections::BTreeSet;
 
@@ -71,6 +71,6 @@ pub(super) fn hint(push: &PushInvocation) -> Option<String> {
         command += &format!(" {}", path.full(&push.store.store_dir));
     }
     Some(format!(
-        "a private or quarantined path is sent only if you name it; if all readers of the cache may have these, run `{command}`"
+        "such a path is sent only if you name it; if all readers of the cache may have these, run `{command}`"
     ))
 }

@@ -1,6 +1,6 @@
 //! `queue list`: prints the queued paths, and the builds that have stayed on this machine.
 
-use attic_node_core::auto_push::queue::kept_local;
+use attic_node_core::auto_push::queue::kept_local::{self, KeptBuild};
 use attic_store::StorePath;
 use serde_json::json;
 
@@ -45,11 +45,18 @@ pub(super) async fn print_queued(context: &Context, args: &QueueDirArgs, json: b
         ui.note(format_args!(
             "{builds} stayed on this machine in the last week:"
         ));
-        for (path, reason) in stayed.iter().take(NAMED_MAX) {
+        let (texts, others): (Vec<_>, Vec<_>) = stayed
+            .iter()
+            .partition(|(_, reason)| reason.as_deref() == Some(KeptBuild::SMALL_TEXT));
+        for (path, reason) in others.iter().take(NAMED_MAX) {
             let reason = suffix(reason.as_ref().map(|reason| format!(": {reason}")));
             ui.note(format_args!("  {path}{reason}"));
         }
-        if stayed.len() > NAMED_MAX {
+        if !texts.is_empty() {
+            let texts = count(texts.len() as u64, "small text");
+            ui.note(format_args!("  {texts}, such as scripts and settings"));
+        }
+        if others.len() > NAMED_MAX || !texts.is_empty() {
             ui.note("  …; add --stayed to list all");
         }
         ui.hint(WHY_HINT);

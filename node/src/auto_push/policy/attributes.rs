@@ -53,6 +53,10 @@ pub struct PathAttributes {
     pub is_fetched: bool,
     /// What makes this [`PathKind::Tree`] somebody's working tree.
     pub personal_file: Option<PersonalFile>,
+    /// Whether its derivation has `atticNodePublish = false`.
+    pub is_unshared: bool,
+    /// Whether a user has given it as an argument to `push` or `ci finish`.
+    pub is_named: bool,
     /// Whether it comes from a private cache.
     pub privacy: PathPrivacy,
     /// Whether the cache has quarantined it.
@@ -77,7 +81,8 @@ pub struct PathAttributes {
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum PathKind {
-    /// A build whose `src` or `srcs` is source code, and that Nix does not prefer to run locally.
+    /// A build whose `src` or `srcs` is source code, and that Nix does not prefer to run locally. Or one with
+    /// `atticNodePublish = true`.
     #[default]
     Package,
     /// A file that evaluation or a user has added.

@@ -52,6 +52,19 @@ pub struct UnservedPath {
     pub silent_cache: Option<Url>,
 }
 
+impl UnservedPath {
+    /// Why it does not count as public, as a clause.
+    pub fn describe(&self) -> String {
+        if let Some(cache) = &self.silent_cache {
+            return format!("{cache} does not answer");
+        }
+        let signer = self.info.signatures.first();
+        let signer =
+            signer.map_or_default(|signature| format!(" (signed by {})", signature.key_name()));
+        format!("no known substituter serves it without a login{signer}")
+    }
+}
+
 /// Collects the attributes for one push. Call `apply_lookups` until `next_round` is empty, then `finish` and `decide`.
 pub struct AttributeGatherer {
     /// All paths with their attributes: first the closure of the push, then the build inputs that were found so far.
@@ -114,11 +127,13 @@ impl AttributeGatherer {
         for (path, lookup) in self.inputs.paths[round.clone()].iter_mut().zip(lookups) {
             // The user publishes an argument of `push` knowingly, with all that its build has copied.
             if self.push.command == PushTrigger::Manual && path.attributes.is_queued {
+                path.attributes.is_named = true;
                 path.attributes.is_published = true;
                 continue;
             }
             // Nix calls its post-build-hook for remote builds too.
             let entry = self.entries.get(&path.path);
+            path.attributes.is_named = entry.is_some_and(|entry| entry.is_named);
             let is_hooked = entry.is_some_and(|entry| entry.derivation.is_some());
             if !is_hooked && let Some(valid) = &path.valid {
                 path.attributes.is_fetched = is_fetched(store, valid, takes_unsigned);
@@ -208,14 +223,13 @@ impl AttributeGatherer {
 
     /// Adds the attributes that come from the Nix store. Call it after the last round.
     pub fn finish<S: NixStoreReader>(&mut self, store: &S) -> Result<(), S::Error> {
-        // The kinds of its paths only excuse a `push` for what is private or quarantined, and reading them takes time.
+        // Other kinds only excuse a `push` for what is private or quarantined, and reading them takes time.
         let is_harmless = |path: &BuildInput| {
             path.attributes.privacy == PathPrivacy::Public
                 && path.attributes.quarantined == QuarantineMatch::No
         };
-        if self.push.command == PushTrigger::Manual && self.inputs.paths.iter().all(is_harmless) {
-            return Ok(());
-        }
+        let needs_only_trees =
+            self.push.command == PushTrigger::Manual && self.inputs.paths.iter().all(is_harmless);
         let entries = self.entries.values();
         let blockers: BTreeSet<_> = entries.flat_map(|entry| entry.held_for.keys()).collect();
         let mut classifier = PathClassifier::for_inputs(store, &self.inputs);
@@ -229,7 +243,10 @@ impl AttributeGatherer {
             let is_built_input = index >= self.closure_len && path.derivations().next().is_some();
             let may_skip =
                 path.is_from(&self.upstream) || (is_built_input && path.attributes.is_published);
-            if !may_skip {
+            let may_be_tree = path.attributes.is_missing
+                && !path.attributes.is_signed
+                && path.derivations().next().is_none();
+            if !may_skip && (may_be_tree || !needs_only_trees) {
                 classifier.classify(path);
             }
         }
@@ -237,7 +254,14 @@ impl AttributeGatherer {
         if self.push.command.is_automatic() && !self.push.packages_only {
             self.find_files_of_shells(store, classifier)?;
         }
-        self.verify_upstream_signatures(store);
+        let has_working_tree = self
+            .inputs
+            .paths
+            .iter()
+            .any(|path| path.attributes.personal_file.is_some());
+        if has_working_tree || !needs_only_trees {
+            self.verify_upstream_signatures(store);
+        }
         Ok(())
     }
 
@@ -274,19 +298,20 @@ impl AttributeGatherer {
         found
     }
 
-    /// Says why the path at `index` stays on this machine, given the working tree at index `tree` that it depends on.
-    pub fn explain_working_tree(&self, index: usize, tree: usize) -> String {
+    /// Says why the path at `index` stays on this machine, given the working tree or unshared build at `origin`.
+    pub fn explain_kept(&self, index: usize, origin: usize) -> String {
         let BuildInput {
             path, attributes, ..
-        } = &self.inputs.paths[tree];
-        let file = attributes
+        } = &self.inputs.paths[origin];
+        match attributes
             .personal_file
             .as_ref()
-            .map_or_default(PersonalFile::describe);
-        if index == tree {
-            format!("it is a working tree, which {file}")
-        } else {
-            format!("it comes from the working tree {path}, which {file}")
+            .map(PersonalFile::describe)
+        {
+            Some(file) if index == origin => format!("it is a working tree, which {file}"),
+            Some(file) => format!("it comes from the working tree {path}, which {file}"),
+            None if index == origin => "it has `atticNodePublish = false`".to_owned(),
+            None => format!("it comes from {path}, which has `atticNodePublish = false`"),
         }
     }
 

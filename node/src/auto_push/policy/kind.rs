@@ -12,7 +12,9 @@ use crate::auto_push::policy::attributes::{NoPackageReason, PathKind};
 use crate::auto_push::policy::inputs::{BuildInput, InputGraph};
 use crate::auto_push::policy::package::{PackageDetector, is_directory};
 use crate::auto_push::policy::working_tree::find_personal_file;
-use attic_store::derivation::{fixed_output_path, inputs, is_shell, prefers_local};
+use attic_store::derivation::{
+    fixed_output_path, inputs, is_shell, prefers_local, publish_attribute,
+};
 use attic_store::nix_store_reader::{NixStoreReader, ValidPath};
 
 /// Classifies the paths of one Nix store.
@@ -58,6 +60,7 @@ impl<'a, S: NixStoreReader> PathClassifier<'a, S> {
             (None, None) => PathKind::OtherBuild(NoPackageReason::MissingDerivation),
         };
         input.attributes.kind = kind;
+        input.attributes.is_unshared = drv.as_deref().and_then(publish_attribute) == Some(false);
         if kind == PathKind::Tree && !input.attributes.is_signed {
             input.attributes.personal_file = find_personal_file(&self.store.location(&input.path));
         }
@@ -74,6 +77,9 @@ impl<'a, S: NixStoreReader> PathClassifier<'a, S> {
     pub fn classify_derivation(&mut self, derivation: &str) -> PathKind {
         if is_shell(derivation) {
             return PathKind::Shell;
+        }
+        if publish_attribute(derivation) == Some(true) {
+            return PathKind::Package;
         }
         if fixed_output_path(derivation).is_some() {
             return PathKind::Download;

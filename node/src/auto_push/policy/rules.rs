@@ -4,7 +4,7 @@
 //! it. Paths refer to each other by their index in the slice that [`decide`] gets.
 //!
 //! Development shells, working trees and builds that are not packages may contain secrets. A *job* is a push by
-//! `exec` or `ci`, whose user has named the build, so it sends most of these. A job reserves its builds against
+//! `exec` or `ci`, whose user has named the build, so it sends most of these, but no working tree. A job reserves its builds against
 //! other pushers. A *source of upstream* is a content-addressed path that a path signed by a public upstream refers to,
 //! so it is public too.
 
@@ -30,8 +30,9 @@ pub struct PushDecision {
     /// Whether it is *tooling*: small text that was made only from such text and from public paths. Projects share
     /// their setup hooks and wrappers, so these do not count as private inputs.
     pub is_tooling: bool,
-    /// A working tree that it is, refers to or was built from. Only an automatic push looks for one.
-    pub working_tree: Option<usize>,
+    /// The working tree or unshared build that keeps it on this machine: it is that path, refers to it, or was built
+    /// from it.
+    pub kept_by: Option<usize>,
 }
 
 /// A push sends a path, leaves it out, or holds it back.
@@ -63,8 +64,8 @@ pub enum OmissionReason {
     Shell,
     /// In a job, it is or needs a shell that refers to the [`PathKind::Tree`] at this index.
     Tree(usize),
-    /// It is, needs or was built from the working tree at this index.
-    WorkingTree(usize),
+    /// See [`PushDecision::kept_by`].
+    KeptBy(usize),
     /// It is not a package, [`PushOptions::packages_only`] is set, and no sent path refers to it.
     NoPackage,
     /// The same for a download.
@@ -85,9 +86,7 @@ pub enum OmissionReason {
 pub fn decide(paths: &[PathAttributes], push: PushOptions) -> Vec<PushDecision> {
     let mut graph = DecisionGraph::new(paths, push);
     graph.find_tooling();
-    if push.command.is_automatic() {
-        graph.find_working_trees();
-    }
+    graph.find_kept_paths();
     graph.leave_out();
     graph.hold_back();
     if push.command != PushTrigger::Manual {
@@ -148,32 +147,56 @@ impl DecisionGraph<'_> {
         }
     }
 
-    /// Fills in [`PushDecision::working_tree`]. Any build may copy from its inputs, so the search ends only at a public
-    /// path, or at a download, whose contents do not depend on the tree.
-    fn find_working_trees(&mut self) {
-        let paths = self.paths;
-        for (tree, path) in paths.iter().enumerate() {
-            if path.personal_file.is_none() || path.is_signed || path.is_public() {
-                continue;
+    /// Fills in [`PushDecision::kept_by`].
+    fn find_kept_paths(&mut self) {
+        let command = self.push.command;
+        for (origin, path) in self.paths.iter().enumerate() {
+            if path.is_unshared && !path.is_public() && command != PushTrigger::Manual {
+                self.keep_all_from(origin, |_| true);
             }
-            let affected = reachable_from([tree], |index| {
-                let next = self.referrers[index].iter().chain(&self.users[index]);
-                next.filter(|next| {
-                    self.decisions[**next].working_tree.is_none()
-                        && paths[**next].kind != PathKind::Download
-                        && !paths[**next].is_public()
-                })
-            });
-            for index in affected {
-                self.decisions[index].working_tree = Some(tree);
+        }
+        for (origin, path) in self.paths.iter().enumerate() {
+            // A tree without a repository may be a clean flake that tracks an ignored file. Jobs send its builds.
+            let is_checkout = matches!(path.personal_file, Some(PersonalFile::Repository(_)));
+            if path.is_unnamed_working_tree()
+                && (command.is_automatic() || (command == PushTrigger::Job && is_checkout))
+            {
+                // The contents of a download do not depend on the tree.
+                self.keep_all_from(origin, |next| next.kind != PathKind::Download);
             }
         }
     }
 
-    /// Leaves out shells with all that refers to them, excluded paths, what comes from a working tree, and quarantined
+    /// Any build may copy from its inputs, so this ends only at a public path, or where it `may_copy` nothing.
+    fn keep_all_from(&mut self, origin: usize, may_copy: impl Fn(&PathAttributes) -> bool) {
+        let paths = self.paths;
+        let affected = reachable_from([origin], |index| {
+            let next = self.referrers[index].iter().chain(&self.users[index]);
+            next.filter(|next| {
+                self.decisions[**next].kept_by.is_none()
+                    && may_copy(&paths[**next])
+                    && !paths[**next].is_public()
+            })
+        });
+        for index in affected {
+            self.decisions[index].kept_by = Some(origin);
+        }
+    }
+
+    /// The working trees that a job or `push` would have to send, and all that refers to them. The user has asked for
+    /// those builds, so they are held back, which fails the command.
+    fn referrers_of_working_trees(&self) -> BTreeSet<usize> {
+        let trees = (0..self.paths.len()).filter(|index| {
+            self.paths[*index].hold_back_cause(self.push) == Some(HoldBackCause::WorkingTree)
+        });
+        reachable_from(trees, |index| self.referrers[index].iter())
+    }
+
+    /// Leaves out shells with all that refers to them, excluded paths, what is kept on this machine, and quarantined
     /// paths that an upstream has.
     fn leave_out(&mut self) {
         let paths = self.paths;
+        let to_hold_back = self.referrers_of_working_trees();
         let mut referrers = VecDeque::new();
         for (index, path) in paths.iter().enumerate() {
             let omission = if let Some(omission) = self.omission_of_shell(path) {
@@ -182,8 +205,10 @@ impl DecisionGraph<'_> {
                 omission
             } else if path.is_excluded {
                 OmissionReason::Excluded
-            } else if let Some(tree) = self.decisions[index].working_tree {
-                OmissionReason::WorkingTree(tree)
+            } else if let Some(origin) = self.decisions[index].kept_by
+                && (paths[origin].is_unshared || !to_hold_back.contains(&index))
+            {
+                OmissionReason::KeptBy(origin)
             } else if path.quarantined != QuarantineMatch::No && !path.is_quarantine_effective() {
                 OmissionReason::Upstream
             } else {
@@ -224,10 +249,10 @@ impl DecisionGraph<'_> {
     }
 
     fn hold_back(&mut self) {
-        use HoldBackCause::{Private, Quarantined, Unknown};
+        use HoldBackCause::{Private, Quarantined, Unknown, WorkingTree};
         // The first cause wins. Quarantine comes first, because for a private reference the user is told to push the
         // closure by hand, and that would lift a quarantine in it unnoticed.
-        for cause in [Quarantined, Private, Unknown] {
+        for cause in [Quarantined, WorkingTree, Private, Unknown] {
             let held_back = (0..self.paths.len())
                 .filter(|index| self.paths[*index].hold_back_cause(self.push) == Some(cause))
                 .map(|index| (index, hold_back_action(cause, index, false)));
@@ -273,6 +298,7 @@ impl DecisionGraph<'_> {
         let path = &self.paths[index];
         match path.hold_back_cause(self.push)? {
             HoldBackCause::Quarantined => Some(HoldBackCause::Quarantined),
+            HoldBackCause::WorkingTree => None,
             _ if self.decisions[index].is_tooling => None,
             HoldBackCause::Unknown
                 if path.privacy == PathPrivacy::Unknown && !path.has_blocked_build =>
@@ -422,12 +448,18 @@ impl PathAttributes {
         }
     }
 
+    fn is_unnamed_working_tree(&self) -> bool {
+        self.personal_file.is_some() && !self.is_named && !self.is_signed && !self.is_public()
+    }
+
     /// Why the path itself must not be sent.
     fn hold_back_cause(&self, push: PushOptions) -> Option<HoldBackCause> {
         if self.is_quarantine_effective() {
             Some(HoldBackCause::Quarantined)
         } else if self.is_private(push) {
             Some(HoldBackCause::Private)
+        } else if self.is_unnamed_working_tree() && !push.command.is_automatic() {
+            Some(HoldBackCause::WorkingTree)
         } else if matches!(
             self.privacy,
             PathPrivacy::Unknown | PathPrivacy::Unconfirmed

@@ -1,5 +1,5 @@
 //! An automatic push *holds back* a path, that is, leaves it in the queue, while it is or depends on a private or
-//! quarantined path. The cause is saved with the entry, and also as a sentence. Up to 0.5.0, only that was saved.
+//! quarantined path. A job also does so for a working tree. The cause is saved with the entry, and also as a sentence. Up to 0.5.0, only that was saved.
 
 use attic_store::StorePath;
 use serde::{Deserialize, Serialize};
@@ -21,6 +21,8 @@ pub enum HoldBackCause {
     Unknown,
     /// It was quarantined, and is still in this machine's store.
     Quarantined,
+    /// It is a working tree that no user has named.
+    WorkingTree,
 }
 
 impl HoldBackReason {
@@ -45,7 +47,7 @@ impl HoldBackCause {
         if path == needed {
             format!("it {}", self.phrase())
         } else if is_input {
-            format!("{INPUT_PREFIX}{needed}, which {}", self.phrase())
+            format!("it was built with {needed}, which {}", self.phrase())
         } else {
             format!("it needs {needed}, which {}", self.phrase())
         }
@@ -57,11 +59,12 @@ impl HoldBackCause {
             Self::Private => "comes from a private cache",
             Self::Unknown => "may come from a private cache",
             Self::Quarantined => "is quarantined",
+            Self::WorkingTree => "is a working tree",
         }
     }
 }
 
-/// Parses the input that [`HoldBackCause::reason`] has named, because version 0.5.0 saved it in no other field.
+/// Parses the input that a sentence of version 0.5.0 names, which saved it in no other field.
 pub(super) fn input_in_reason(reason: &str) -> Option<StorePath> {
     let (input, _) = reason.strip_prefix(INPUT_PREFIX)?.split_once(',')?;
     input.parse().ok()

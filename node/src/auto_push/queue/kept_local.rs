@@ -20,6 +20,11 @@ pub struct KeptBuild {
     pub reason: Option<String>,
 }
 
+impl KeptBuild {
+    /// The reason of a script or a file of settings that is no package. A day's work makes dozens of them.
+    pub const SMALL_TEXT: &str = "it is a small text";
+}
+
 pub fn add(queue: &Path, builds: &[&KeptBuild], now: u64) -> io::Result<()> {
     if builds.is_empty() {
         return Ok(());

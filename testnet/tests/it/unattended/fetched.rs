@@ -109,7 +109,7 @@ fn a_path_that_its_cache_serves_to_anybody_holds_nothing_back() {
 }
 
 #[test]
-fn while_a_cache_is_silent_only_builds_from_its_paths_wait_and_one_command_releases_them() {
+fn while_a_cache_is_silent_only_builds_from_its_paths_wait_and_a_push_releases_them() {
     let mut contractor = Contractor::new("--public");
     contractor.build_two();
     let address = contractor.customer.address().to_string();
@@ -121,12 +121,7 @@ fn while_a_cache_is_silent_only_builds_from_its_paths_wait_and_one_command_relea
         .prints(&format!("{address}/acme/ does not answer"));
     assert_eq!(builder.names_in_main(), ["own"]);
 
-    let mut quoted = waiting.stderr.split('`');
-    let release = quoted
-        .find(|text| text.contains("--skip-signed-by"))
-        .unwrap();
-    let released = builder.run(release).succeeds();
-    assert!(!released.stderr.contains("warning"), "{released}");
+    builder.run(&advised_push(&waiting)).succeeds();
     builder.flush().succeeds();
     assert_eq!(builder.names_in_main(), ["own", "static"]);
 }

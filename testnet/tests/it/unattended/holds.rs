@@ -77,13 +77,13 @@ fn held_back(builder: &QueueingMachine) -> (String, String) {
     let private = builder.build(&library());
     builder.push("team", &private);
     let app = builder.build(&linked("app", &library()));
-    let advice = format!("publish the input with `attic-node push main {private}`");
+    let advice = format!("publish it with `attic-node push main {app}`");
     builder.flush_all().fails().prints(&advice);
     (app, private)
 }
 
 #[test]
-fn either_advice_releases_a_held_back_build() {
+fn publishing_its_input_or_pushing_it_privately_releases_a_held_back_build() {
     for is_published in [false, true] {
         let builder = QueueingMachine::new();
         let (app, library) = held_back(&builder);
@@ -148,13 +148,14 @@ fn no_advice_lifts_a_quarantine() {
         &format!("echo ${{{}}} > $out", library()),
     ));
     let refused = builder.flush_all().fails().stderr;
-    for advice in refused
-        .split('`')
-        .filter(|text| text.starts_with("attic-node push"))
-    {
-        builder.run(advice).succeeds();
-    }
-    assert!(builder.is_public(&hello));
+    assert!(!refused.contains("attic-node push"), "{refused}");
+    let line = refused.lines().find(|line| line.contains("-hello: "));
+    builder
+        .run(line.unwrap().split('`').nth(1).unwrap())
+        .succeeds();
+    builder
+        .run(&format!("test ! -e {hello} -a ! -e {stdenv}"))
+        .succeeds();
     assert!(!builder.is_public(&stdenv) && !builder.is_public(&bad));
 }
 
@@ -168,6 +169,7 @@ fn a_build_stays_held_back_without_its_derivation_also_if_an_earlier_version_hel
             let text = fs::read_to_string(&pending).unwrap();
             assert!(text.contains("held_for"));
             let text = text.replace("\"hold\"", "\"later\"");
+            let text = text.replace("it was built with", "it may have parts of its input");
             fs::write(pending, text.replace("held_for", "unknown")).unwrap();
         }
         let collect = format!(

@@ -293,7 +293,7 @@ fn status_counts_and_doctor_explains_a_build_until_it_is_pushed() {
     let listed = builder
         .run("attic-node queue list")
         .succeeds()
-        .prints(&dotfile);
+        .prints("1 small text");
     assert_eq!(listed.stdout, "");
     let stayed = || {
         builder

@@ -82,25 +82,23 @@ fn an_image_with_any_other_private_input_stays_back() {
 }
 
 #[test]
-fn one_command_frees_a_build_from_many_private_downloads_and_publishes_no_tree() {
+fn one_command_frees_a_build_from_many_private_downloads() {
     let builder = QueueingMachine::new();
     let crates = format!(
         "builtins.genList (number: {}) 40",
         download("crate-${toString number}")
     );
-    let inputs = format!("{crates} ++ [ ({}) ]", library());
-    let private = builder.build(&inputs).replace('\n', " ");
+    let private = builder.build(&crates).replace('\n', " ");
     builder.push("team", &format!("{private} --build-closure"));
     let app = builder.build(&with(
         &package("app", "echo > $out"),
-        &format!("inputs = {inputs};"),
+        &format!("inputs = {crates};"),
     ));
     let refused = builder.flush_all().fails().stderr;
-    let advice = refused.split("publish the inputs with `").nth(1).unwrap();
+    let advice = refused.split("for all builds with `").nth(1).unwrap();
     builder.run(advice.split('`').next().unwrap()).succeeds();
     builder.flush_all().succeeds();
     assert!(builder.is_public(&app));
-    assert!(!builder.names_in_main().contains(&"library-tree".to_owned()));
 }
 
 #[test]

@@ -306,17 +306,17 @@ fn nothing_leaves_by_itself_that_comes_from_a_working_tree() {
         (
             Queue,
             "app queued >src >lib; src checkout; lib",
-            "app WorkingTree(src), lib sent",
+            "app KeptBy(src), lib sent",
         ),
         (
             StoreWatcher,
             "bundle queued +site; site +patched; patched local +src; src checkout",
-            "bundle WorkingTree(src)",
+            "bundle KeptBy(src)",
         ),
         (
             Queue,
             "app queued +src +lib; src checkout; lib held",
-            "app WorkingTree(src)",
+            "app KeptBy(src)",
         ),
         (
             Queue,
@@ -324,8 +324,79 @@ fn nothing_leaves_by_itself_that_comes_from_a_working_tree() {
             "app sent",
         ),
         (Queue, "app queued +src; src checkout cached", "app sent"),
-        (Job, "app queued >src; src checkout", "app sent, src sent"),
     ]);
+}
+
+#[test]
+fn a_job_or_push_sends_a_working_tree_only_if_it_is_named() {
+    let held_back = "app WorkingTree(src), src WorkingTree(src)";
+    check(&[
+        (Job, "app queued >src; src checkout", held_back),
+        (
+            Job,
+            "app queued >src +src; src queued repository",
+            held_back,
+        ),
+        (
+            Manual,
+            "app queued served named >src; src checkout",
+            held_back,
+        ),
+        (
+            Job,
+            "app queued >src +src; src queued named repository",
+            "app sent, src sent",
+        ),
+        (Job, "app queued +src; src checkout", "app sent"),
+        (
+            Job,
+            "site queued >app +app; app +src; src repository",
+            "site KeptBy(src), app KeptBy(src)",
+        ),
+        (
+            Job,
+            "env queued shell >src; src repository",
+            "env Tree(src)",
+        ),
+        (
+            Manual,
+            "app queued served named >lib; lib +src; src repository",
+            "app sent, lib sent",
+        ),
+    ]);
+}
+
+#[test]
+fn an_unshared_build_stays_with_all_that_comes_from_it() {
+    for command in [Queue, StoreWatcher, Job] {
+        check(&[
+            (
+                command,
+                "key queued unshared >lib; lib",
+                "key KeptBy(key), lib sent",
+            ),
+            (
+                command,
+                "app queued >key; key unshared",
+                "app KeptBy(key), key KeptBy(key)",
+            ),
+            (
+                command,
+                "app queued +vendor; vendor download +key; key unshared",
+                "app KeptBy(key)",
+            ),
+            (
+                command,
+                "app queued >key >src; key unshared; src repository",
+                "app KeptBy(key), key KeptBy(key)",
+            ),
+        ]);
+    }
+    check(&[(
+        Manual,
+        "app queued served named >key; key unshared",
+        "app sent, key sent",
+    )]);
 }
 
 #[test]
@@ -349,7 +420,7 @@ fn a_manual_push_holds_back_only_what_is_private_or_quarantined() {
     check(&[
         (
             Manual,
-            "env queued shell served >rc >src; rc generated; src checkout; tool",
+            "env queued shell served >rc >src; rc generated; src tree; tool",
             "env sent, rc sent, src sent, tool sent",
         ),
         (
@@ -484,8 +555,8 @@ fn outcome(push: PushOptions, situation: &str) -> String {
             PushAction::Send if !paths[index].is_missing => continue,
             PushAction::LeaveOut(OmissionReason::Unneeded) => continue,
             PushAction::Send => "sent".to_owned(),
-            PushAction::LeaveOut(OmissionReason::WorkingTree(tree)) => {
-                format!("WorkingTree({})", names[tree])
+            PushAction::LeaveOut(OmissionReason::KeptBy(origin)) => {
+                format!("KeptBy({})", names[origin])
             }
             PushAction::LeaveOut(OmissionReason::Tree(tree)) => format!("Tree({})", names[tree]),
             PushAction::LeaveOut(OmissionReason::UsesPrivate(tool)) => {
@@ -542,6 +613,12 @@ fn parse_attributes(words: &[&str], names: &[&str]) -> PathAttributes {
                 attributes.kind = PathKind::Tree;
                 attributes.personal_file = Some(PersonalFile::Variables(".env".to_owned()));
             }
+            "repository" => {
+                attributes.kind = PathKind::Tree;
+                attributes.personal_file = Some(PersonalFile::Repository(".git".to_owned()));
+            }
+            "unshared" => attributes.is_unshared = true,
+            "named" => attributes.is_named = true,
             "served" => attributes.is_published = true,
             "silent" => attributes.privacy = PathPrivacy::Unconfirmed,
             "shell" => attributes.kind = PathKind::Shell,
