@@ -59,9 +59,6 @@ pub(crate) struct CiJob {
     pub(crate) is_read_only: bool,
     #[serde(default)]
     pub(crate) filter: FilterArgs,
-    /// Whether the job runs in a container, and builds through the Nix daemon of the host.
-    #[serde(default)]
-    pub(crate) uses_host_daemon: bool,
 }
 
 fn queue_of_released_versions() -> PathBuf {

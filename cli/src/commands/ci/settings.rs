@@ -17,18 +17,18 @@ use crate::exit::{CliError, Result};
 use crate::files::is_writable;
 use crate::machine::apply::DaemonRestart;
 use crate::machine::changes::ChangeReporter;
-use crate::machine::conf::{ConfScope, sudo_user};
+use crate::machine::conf::ConfScope;
 use crate::machine::hook::{self, HookState, PerRunHookScript};
 use crate::machine::{LockedMachine, daemon, token};
 use crate::nix::LocalStore;
-use crate::nix::settings::{NixSettings, SubstituterStatus, substituter_status};
+use crate::nix::settings::NixSettings;
 use crate::nix_conf::Substituter;
 use crate::steps::private_builds::AutoPushToOtherCache;
 use crate::ui::Ui;
 use crate::unattended::job::CiJob;
 
 /// Whether root's Nix commands go to a daemon outside this container.
-pub(super) async fn uses_host_daemon(store: &LocalStore) -> bool {
+async fn uses_host_daemon(store: &LocalStore) -> bool {
     if !geteuid().is_root() || !daemon::is_outside_container().await {
         return false;
     }
@@ -39,12 +39,17 @@ pub(super) async fn uses_host_daemon(store: &LocalStore) -> bool {
 }
 
 /// Fails unless this user can change the settings with which Nix builds.
-pub(super) fn check_allowed(store: &LocalStore, uses_host_daemon: bool) -> Result<()> {
+pub(super) async fn check_allowed(store: &LocalStore, cache: &CacheName) -> Result<()> {
+    if uses_host_daemon(store).await {
+        return Err(CliError::Incomplete(format!(
+            "this container uses the Nix daemon of its host, so a job cannot tell its builds from those of others: build with `attic-node exec {cache} -- COMMAND`"
+        )));
+    }
     let refusal = if !store.is_local {
         "Nix's store is not on this machine: push the results with `attic-node push`"
     } else if !geteuid().is_root() && !is_writable(&store.state_dir) {
         "this changes nix.conf: run it with sudo, or use `attic-node exec`"
-    } else if matches!(scope(uses_host_daemon)?, ConfScope::Generated) {
+    } else if matches!(scope()?, ConfScope::Generated) {
         "this system's nix.conf cannot be edited: run the build with `attic-node exec`"
     } else {
         return Ok(());
@@ -52,23 +57,22 @@ pub(super) fn check_allowed(store: &LocalStore, uses_host_daemon: bool) -> Resul
     Err(CliError::Incomplete(refusal.to_owned()))
 }
 
-/// Chooses the nix.conf to edit. A single-user Nix reads its user's own nix.conf, so that user needs no root. The
-/// daemon of a container's host gets that file's settings from the client, but not those of the container's system.
-fn scope(uses_host_daemon: bool) -> Result<ConfScope> {
-    if geteuid().is_root() && !uses_host_daemon {
+/// Chooses the nix.conf to edit. A single-user Nix reads its user's own nix.conf, so that user needs no root.
+fn scope() -> Result<ConfScope> {
+    if geteuid().is_root() {
         Ok(ConfScope::of_system())
     } else {
         Ok(ConfScope::User(user_nix_conf()?))
     }
 }
 
-fn lock_machine<'a>(ui: &'a Ui, job: &CiJob) -> Result<LockedMachine<'a>> {
+fn lock_machine(ui: &Ui) -> Result<LockedMachine<'_>> {
     let changes = if geteuid().is_root() {
         ChangeReporter::as_root(ui, false)?
     } else {
         ChangeReporter { ui, dry_run: false }
     };
-    LockedMachine::lock(changes, scope(job.uses_host_daemon)?)
+    LockedMachine::lock(changes, scope()?)
 }
 
 pub(super) struct JobPullCache {
@@ -89,9 +93,9 @@ pub(super) fn add(
     caches: &[JobPullCache],
     sharing_queue: Option<PathBuf>,
 ) -> Result<()> {
-    let machine = lock_machine(ui, job)?;
+    let machine = lock_machine(ui)?;
     let mut desired = machine.setup();
-    let scope = scope(job.uses_host_daemon)?;
+    let scope = scope()?;
     let own_conf = match &scope {
         ConfScope::User(conf) => Some(conf.as_path()),
         _ => None,
@@ -148,49 +152,12 @@ pub(super) fn add(
     }
 }
 
-/// Like [`add`], for the daemon of a container's host. That daemon cannot run a hook from the container, so the builds
-/// are found in Nix's database. Returns whether it uses `caches`, and warns if not.
-pub(super) fn add_for_host_daemon(ui: &Ui, job: &CiJob, caches: &[JobPullCache]) -> Result<bool> {
-    let obstacle = if job.has_node() {
-        "cannot reach the node that a ticket starts"
-    } else if caches.iter().any(|cache| cache.needs_token) {
-        "cannot read the job's token"
-    } else if sudo_user().is_some() {
-        "gets the job's settings only from root's builds"
-    } else {
-        let machine = lock_machine(ui, job)?;
-        let mut desired = machine.setup();
-        let substituters = caches.iter().map(|cache| cache.substituter.clone());
-        desired.job_caches = substituters.collect();
-        machine.apply(&desired, DaemonRestart::Never)?;
-        let settings = NixSettings::of_user().map_err(CliError::NixSettings)?;
-        let is_used = |substituter| {
-            matches!(
-                substituter_status(&settings, substituter),
-                Ok(SubstituterStatus::Used)
-            )
-        };
-        if desired.job_caches.iter().all(is_used) {
-            return Ok(true);
-        }
-        "does not take the job's settings"
-    };
-    ui.warn(format_args!(
-        "the Nix daemon runs outside this container and {obstacle}, so builds fetch only from the host's own substituters"
-    ));
-    ui.hint(format_args!(
-        "set the host's Nix up for \"{}\", unless it is already",
-        job.cache
-    ));
-    Ok(false)
-}
-
 /// Undoes `add`. The job's `url` is saved just before `add` runs, so a job without one has changed no settings.
 pub(super) fn remove(ui: &Ui, job: &CiJob) -> Result<()> {
     let Some(url) = &job.url else {
         return Ok(());
     };
-    let machine = lock_machine(ui, job)?;
+    let machine = lock_machine(ui)?;
     let mut desired = machine.setup();
     desired.end_job();
     if job.mark.is_none() {

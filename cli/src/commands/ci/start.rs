@@ -35,8 +35,7 @@ use crate::unattended::runner::JobIdentity;
 pub(super) async fn run(context: &Context, dir: &JobDir, args: &CiStartArgs) -> Result<()> {
     let ui = &context.ui;
     let store = LocalStore::system();
-    let uses_host_daemon = settings::uses_host_daemon(&store).await;
-    settings::check_allowed(&store, uses_host_daemon)?;
+    settings::check_allowed(&store, &args.cache).await?;
     let ticket = env::var("ATTIC_NODE_TICKET").unwrap_or_default();
     // A job without its secret has an empty variable, or with `-` an empty standard input.
     let ticket = Some(ticket::read(ticket.trim())?).filter(|ticket| !ticket.is_empty());
@@ -74,7 +73,6 @@ pub(super) async fn run(context: &Context, dir: &JobDir, args: &CiStartArgs) -> 
         run: run.queue.dir().to_owned(),
         is_read_only: false,
         filter: args.filter.clone(),
-        uses_host_daemon,
     };
     if let Err(error) = register_job(ui, &store, &mut job).await {
         run.end();
@@ -182,24 +180,16 @@ async fn set_up(
     if private.any(|cache| cache.name == job.cache) {
         sharing_queue = private_builds::sharing_queue(context).await;
     }
-    let is_used = if job.uses_host_daemon {
-        settings::add_for_host_daemon(ui, job, &caches)?
-    } else {
-        settings::add(ui, job, store, &client, &caches, sharing_queue)?;
-        true
-    };
+    settings::add(ui, job, store, &client, &caches, sharing_queue)?;
     if !job.has_node() && context.global_args().ca_file.is_some() {
         ui.hint("Nix does not read --ca-file: it needs that certificate among the system's, or in its daemon's NIX_SSL_CERT_FILE");
     }
     let names = caches.iter().map(|cache| format!("\"{}\"", cache.name));
     let used = names.collect::<Vec<_>>().join(", ");
     if let Some(read_only_reason) = read_only_reason {
-        let subject = if is_used {
-            format!("Nix uses {used}, and this job")
-        } else {
-            "This job".to_owned()
-        };
-        ui.note(format_args!("{subject} pushes nothing: {read_only_reason}"));
+        ui.note(format_args!(
+            "Nix uses {used}, and this job pushes nothing: {read_only_reason}"
+        ));
         return Ok(());
     }
     // In this directory, an `exec` during the job marks its own builds, so that the job does not push them.
@@ -210,13 +200,8 @@ async fn set_up(
     job.run().inherit_leftovers(ui, &pusher).await?;
     job.pusher()
         .start(&job.global_args(), &["ci", "push"], &[])?;
-    let subject = if is_used {
-        format!("Nix uses {used} and")
-    } else {
-        "This job".to_owned()
-    };
     ui.note(format_args!(
-        "✅ {subject} pushes each build to \"{}\", until `attic-node ci finish`",
+        "✅ Nix uses {used} and pushes each build to \"{}\", until `attic-node ci finish`",
         job.cache
     ));
     Ok(())

@@ -235,7 +235,7 @@ fn the_recipes_push_in_a_container_image() {
 }
 
 #[test]
-fn a_job_with_the_daemon_of_its_host_uses_the_cache_or_says_why_not() {
+fn a_job_with_the_daemon_of_its_host_is_refused_and_pushes_with_exec() {
     let site = CiRunnerFixture::new();
     site.runner.root_ok(
         "systemctl stop nix-daemon.socket nix-daemon; rm -f /nix/var/nix/daemon-socket/socket
@@ -243,31 +243,18 @@ fn a_job_with_the_daemon_of_its_host_uses_the_cache_or_says_why_not() {
         systemd-run -p BindPaths=/srv/host:/etc/nix $(command -v nix-daemon)
         until [ -S /nix/var/nix/daemon-socket/socket ]; do sleep 0.1; done",
     );
-    let library = NixClient::host().add_file("library", b"for a container");
-    site.office.push(&[&library]).succeeds();
-    for has_ticket in [true, false] {
-        let job = |script: &str| {
-            let variables = site.variables(has_ticket);
-            site.runner.root_ok(&format!(
-                "{variables} NIX_REMOTE=daemon; unset SUDO_USER; {script}"
-            ))
-        };
-        let started = job("attic-node ci start main");
-        assert_eq!(
-            started.stderr.contains("Nix uses"),
-            !has_ticket,
-            "{started}"
-        );
-        if has_ticket {
-            started.prints("cannot reach the node");
-        } else {
-            job(&format!("nix-store --realise {library}"));
-        }
-        let app = derivation(&format!("app-{has_ticket}"), "echo $name > $out");
-        let path = printed(job(&format!("nix-build -E '{app}'")));
-        job("attic-node ci finish; ! grep -rs substituters .config/nix");
-        assert!(site.has(&path));
-    }
+    let job = |script: &str| {
+        let variables = site.variables(false);
+        site.runner.root(&format!(
+            "{variables} NIX_REMOTE=daemon; unset SUDO_USER; {script}"
+        ))
+    };
+    job("attic-node ci start main")
+        .exits_with(1)
+        .prints("attic-node exec main -- ");
+    let app = derivation("app", "echo $name > $out");
+    let path = printed(job(&format!("attic-node exec main -- nix-build -E '{app}'")).succeeds());
+    assert!(site.has(&path));
 }
 
 #[test]
