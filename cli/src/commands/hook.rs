@@ -27,8 +27,9 @@ use crate::exit::{CliError, Result};
 use crate::format::chain;
 use crate::machine::hook::RESERVED_VARIABLE;
 use crate::nix::build_log::BuildLogs;
+use crate::nix::hook_caller::{self, BuildClient};
 use crate::nix::roots::{add_indirect_root, add_queue_root, ensure_link};
-use crate::nix::{LocalStore, hook_caller, store_path_in};
+use crate::nix::{LocalStore, store_path_in};
 use crate::queue::backlog::{QueueBatch, QueueEntry};
 use crate::queue::{PushQueue, QueueError, owner};
 use crate::ui::{Ui, unix_now};
@@ -114,11 +115,15 @@ enum HookError {
 fn queue_built_paths(context: &Context, args: &PostBuildHookArgs) -> Result<(), HookError> {
     let mut batch = built_paths()?;
     let queue = PushQueue::new(context.queue_dir(&args.queue)?);
-    if let Some(job_user) = PerRunQueues::at(queue.dir()).user()
-        && hook_caller::client_user().is_some_and(|user| ![0, job_user].contains(&user))
-    {
+    if let Some(job_user) = PerRunQueues::at(queue.dir()).user() {
+        let client = hook_caller::client();
         for entry in batch.values_mut() {
-            entry.is_of_other_user = true;
+            entry.is_user_unknown = client == BuildClient::Unknown;
+            entry.is_of_other_user = match client {
+                BuildClient::Itself => false,
+                BuildClient::User(user) => ![0, job_user].contains(&user),
+                BuildClient::Unknown => true,
+            };
         }
     }
     let store = LocalStore::assumed();

@@ -71,6 +71,11 @@ pub(crate) fn is_there() -> bool {
     socket().try_exists().unwrap_or(true)
 }
 
+/// A daemon that was stopped leaves its socket behind, so this connects to it.
+pub(crate) fn accepts_clients() -> bool {
+    UnixStream::connect(socket()).is_ok()
+}
+
 /// Whether a daemon runs that is known to have started before `conf` was last changed.
 pub(crate) fn predates(conf: &Path) -> bool {
     RunningDaemon::find().is_some_and(|daemon| daemon.predates(conf))

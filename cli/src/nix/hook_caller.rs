@@ -4,7 +4,9 @@
 //! **Source**: `openLogFile` of Nix, which creates the log as the build starts. It truncates the log of an earlier
 //! attempt, so only a log that is younger than the Nix process has the right creation time.
 
+use std::collections::BTreeSet;
 use std::fs;
+use std::iter::once;
 use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
 
@@ -19,29 +21,77 @@ pub(crate) fn build_seconds(derivation: &StorePath, logs: &BuildLogs) -> Option<
     is_of_this_attempt.then(|| took.as_secs_f64().round() as u32)
 }
 
-/// The user for whom the Nix daemon has built. `None` without a daemon, or if the system does not tell.
-pub(crate) fn client_user() -> Option<u32> {
-    let (worker, _) = nearest_nix()?;
-    let client = client_process(&fs::read_to_string(format!("/proc/{worker}/cmdline")).ok()?)?;
-    Some(fs::metadata(format!("/proc/{client}")).ok()?.uid())
+/// For whom Nix has built.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum BuildClient {
+    /// Its own user, without a daemon. Also on a system without `/proc`.
+    Itself,
+    User(u32),
+    /// A client of the daemon that cannot be found.
+    Unknown,
 }
 
-/// The id of the process that a worker of the daemon serves. Its socket would tell too, but containers forbid
-/// taking it with `pidfd_getfd`.
-///
-/// **Source**: `daemonLoop` of Nix, whose worker overwrites its first argument with the id. Lix puts it after
-/// `--for`, padded with spaces.
-fn client_process(command_line: &str) -> Option<u32> {
-    let words: Vec<&str> = command_line.split('\0').collect();
+pub(crate) fn client() -> BuildClient {
+    let command_line = nearest_nix().and_then(|(id, _)| command_line_of(id));
+    let Some(command_line) = command_line.filter(|line| is_daemon(line)) else {
+        return BuildClient::Itself;
+    };
+    let user_of = |id: u32| Some(fs::metadata(format!("/proc/{id}")).ok()?.uid());
+    let users: BTreeSet<u32> = client_processes(&command_line)
+        .into_iter()
+        .filter_map(user_of)
+        .collect();
+    match Vec::from_iter(users)[..] {
+        [user] => BuildClient::User(user),
+        _ => BuildClient::Unknown,
+    }
+}
+
+fn command_line_of(id: u32) -> Option<String> {
+    fs::read(format!("/proc/{id}/cmdline"))
+        .ok()
+        .map(String::from_utf8_lossy_owned)
+}
+
+/// The words of a command line without their directories, each with the next.
+fn word_pairs(command_line: &str) -> impl Iterator<Item = (&str, &str)> {
     // The program is not the first word if a dynamic loader was started with it.
-    for pair in words.windows(2) {
-        if let Some("nix" | "nix-daemon" | "--for") = pair[0].rsplit('/').next()
-            && let Ok(id) = pair[1].trim_end().parse()
-        {
-            return Some(id);
+    let words = command_line.split('\0');
+    let names = words.clone().filter_map(|word| word.rsplit('/').next());
+    names.zip(words.skip(1).chain([""]))
+}
+
+fn is_daemon(command_line: &str) -> bool {
+    !client_processes(command_line).is_empty()
+        || word_pairs(command_line)
+            .any(|(name, next)| name.starts_with("nix-daemon") || (name, next) == ("nix", "daemon"))
+}
+
+/// The ids that the process may have which a worker of the daemon serves. Its socket would tell too, but containers
+/// forbid taking it with `pidfd_getfd`.
+///
+/// **Source**: `daemonLoop` of Nix, whose worker overwrites its first argument with as much of the id as fits. In
+/// `nix daemon`, that is six of up to seven digits. Nix 2.36 names the worker after the id, and Lix puts it after
+/// `--for`, padded with spaces.
+fn client_processes(command_line: &str) -> Vec<u32> {
+    for (name, next) in word_pairs(command_line) {
+        let text = match name {
+            "nix" | "nix-daemon" | "--for" => next.trim_end(),
+            _ => name.trim_prefix(WORKER_PREFIX),
+        };
+        let Ok(id) = text.parse::<u32>() else {
+            continue;
+        };
+        match name {
+            "nix" if text.len() == "daemon".len() => {
+                return once(id).chain(id * 10..id * 10 + 10).collect();
+            }
+            // A number on its own is some other argument.
+            _ if text == name => {}
+            _ => return vec![id],
         }
     }
-    None
+    Vec::new()
 }
 
 fn age_of_nix() -> Option<Duration> {
@@ -56,7 +106,9 @@ fn nearest_nix() -> Option<(u32, ProcessStat)> {
     let mut id = std::os::unix::process::parent_id();
     for _ in 0..ANCESTORS_MAX {
         let process = ProcessStat::parse(&fs::read_to_string(format!("/proc/{id}/stat")).ok()?)?;
-        if process.is_nix {
+        // A worker that was started through `/proc/self/exe` is named after that link.
+        if process.is_nix || command_line_of(id).is_some_and(|line| line.starts_with(WORKER_PREFIX))
+        {
             return Some((id, process));
         }
         id = process.parent;
@@ -85,6 +137,7 @@ impl ProcessStat {
     }
 }
 
+const WORKER_PREFIX: &str = "nix-daemon.worker-";
 /// How many levels of parent processes are searched for Nix.
 const ANCESTORS_MAX: usize = 8;
 /// The tolerance when the two ages are compared, since the times of files and of processes are both coarse.
@@ -96,15 +149,26 @@ mod tests {
 
     #[test]
     fn only_a_worker_of_the_daemon_names_a_client() {
-        for (arguments, client) in [
-            (["nix-daemon", "4711", ""], Some(4711)),
-            (["ld.so", "/usr/bin/nix", "4711"], Some(4711)),
-            (["nix-daemon", "--for", "4711"], Some(4711)),
-            (["nix-daemon", "--for", "4711   "], Some(4711)),
-            (["nix-daemon", "--for", "unknown"], None),
-            (["nix-build", "--cores", "4"], None),
+        for (arguments, is_worker, clients) in [
+            ("nix-daemon 4711 ", true, vec![4711]),
+            ("ld.so /usr/bin/nix 4711", true, vec![4711]),
+            ("nix-daemon --for 4711", true, vec![4711]),
+            ("nix-daemon.worker-4711 --stdio", true, vec![4711]),
+            (
+                "nix 123456",
+                true,
+                once(123_456).chain(1_234_560..1_234_570).collect(),
+            ),
+            ("nix-daemon --for unknown", true, vec![]),
+            ("/bin/nix-daemon", true, vec![]),
+            ("nix-build --cores 4", false, vec![]),
         ] {
-            assert_eq!(client_process(&arguments.join("\0")), client);
+            let line = arguments.replace(' ', "\0");
+            assert_eq!(
+                (is_daemon(&line), client_processes(&line)),
+                (is_worker, clients),
+                "{arguments}"
+            );
         }
     }
 

@@ -255,11 +255,16 @@ impl BatchPusher {
         let Some(plan) = self.plan(&client, &evaluation).await? else {
             return Ok(None);
         };
-        let excluded = self.report(&evaluation, &mut unsent);
-        // A job's log is no place for the names of another user's dotfiles.
-        if !is_of_other_user(batch) {
-            self.report_excluded(&excluded);
+        let mut excluded = self.report(&evaluation, &mut unsent);
+        if is_of_other_user(batch) {
+            // A job's log is no place for the names of another user's dotfiles. But the job's own must not vanish.
+            let stayed: BTreeSet<&StorePath> =
+                unsent.stayed.iter().map(|build| &build.path).collect();
+            let may_be_own =
+                |path: &StorePath| batch.get(path).is_some_and(|entry| entry.is_user_unknown);
+            excluded.retain(|(info, _)| stayed.contains(&info.path) && may_be_own(&info.path));
         }
+        self.report_excluded(&excluded, is_of_other_user(batch));
         self.warn_of_inputs(&evaluation, batch);
         let too_large = report_too_large(&*self.observer, &plan.paths);
         unsent.failed.extend(too_large);
@@ -404,7 +409,7 @@ impl BatchPusher {
     }
 
     /// Records the excluded paths for the command's final report, or reports them now if there is none or that fails.
-    fn report_excluded(&self, paths: &[(PathInfo, String)]) {
+    fn report_excluded(&self, paths: &[(PathInfo, String)], is_user_unknown: bool) {
         if paths.is_empty() {
             return;
         }
@@ -413,6 +418,7 @@ impl BatchPusher {
             for (info, reason) in paths {
                 let mut entry = QueueEntry::new(unix_now());
                 entry.reason = Some(reason.clone());
+                entry.is_user_unknown = is_user_unknown;
                 batch.insert(info.path.clone(), entry);
             }
             match excluded.add_new(batch) {

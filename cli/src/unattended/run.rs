@@ -286,7 +286,7 @@ impl PerRunQueues {
         let queued = self.queue.read()?;
         let mut own = BTreeSet::new();
         for (path, entry) in seen.entries().iter().chain(queued.entries()) {
-            if entry.since >= started && !entry.is_of_other_user {
+            if entry.since >= started && (!entry.is_of_other_user || entry.is_user_unknown) {
                 own.insert(path.clone());
             }
         }
@@ -312,8 +312,9 @@ impl PerRunQueues {
             own.retain(|path| !reservations.contains(path));
         }
         let built = own.len() as u64;
+        let unclaimed = self.print_unclaimed(ui, pusher, &own).await?;
         let own = &own - &self.print_excluded(ui)?;
-        let lost = self.print_lost(ui);
+        let lost = self.print_lost(ui) + unclaimed;
         let missing = self.print_missing(ui, pusher, &own).await? + lost;
         match pushed {
             Err(error) if missing > 0 => Err(error),
@@ -330,15 +331,46 @@ impl PerRunQueues {
         }
     }
 
+    /// Prints the builds that were left out only because their user is unknown, and returns their number.
+    async fn print_unclaimed(
+        &self,
+        ui: &Ui,
+        pusher: &BatchPusher,
+        own: &BTreeSet<StorePath>,
+    ) -> Result<u64> {
+        let mut unclaimed = 0;
+        for (path, entry) in self.excluded.read()?.entries() {
+            // A later package may have referred to it.
+            if entry.is_user_unknown && own.contains(path) && !pusher.is_cached(path).await {
+                let reason = entry.reason.as_deref().unwrap_or_default();
+                ui.note(format_args!("not pushed: {path}: {reason}"));
+                unclaimed += 1;
+            }
+        }
+        if unclaimed > 0 {
+            ui.hint(format_args!(
+                "the Nix daemon does not tell whose builds these are, so a laptop's rules apply; to push all that a job builds, use `attic-node exec {} -- COMMAND`",
+                pusher.evaluator.cache
+            ));
+        }
+        Ok(unclaimed)
+    }
+
+    /// Prints the other paths that were left out, and returns all.
     fn print_excluded(&self, ui: &Ui) -> Result<BTreeSet<StorePath>> {
         let excluded = self.excluded.read()?;
-        for (path, entry) in excluded.entries() {
+        let mut printed = 0;
+        for (path, entry) in excluded
+            .entries()
+            .iter()
+            .filter(|(_, entry)| !entry.is_user_unknown)
+        {
             let reason = entry.reason.as_deref().unwrap_or_default();
             ui.note(format_args!("excluded: {path}: {reason}"));
+            printed += 1;
         }
-        if excluded.len() > 0 {
-            let paths = count(excluded.len() as u64, "path");
-            ui.note(format_args!("Excluded {paths}"));
+        if printed > 0 {
+            ui.note(format_args!("Excluded {}", count(printed, "path")));
         }
         Ok(excluded.entries().keys().cloned().collect())
     }

@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::exit::{CliError, Result};
 use crate::files;
+use crate::machine::daemon;
 use crate::nix::LocalStore;
 use crate::nix::built::{BuiltPaths, StoreMark};
 use crate::unattended::run::PerRunQueues;
@@ -93,7 +94,15 @@ impl MissedBuildFinder {
             let mut locked = built.clone();
             locked.retain(|path, _| self.store.is_locked(path));
             if self.run.never_queued(locked)?.is_empty() || Instant::now() > deadline {
-                return self.run.add(&self.store, &self.run.never_queued(built)?);
+                let mut missed = self.run.never_queued(built)?;
+                // On other systems not even the hook can tell, so there all builds count as the job's.
+                let is_user_unknown =
+                    cfg!(target_os = "linux") && !missed.is_empty() && daemon::accepts_clients();
+                for entry in missed.values_mut() {
+                    entry.is_of_other_user = is_user_unknown;
+                    entry.is_user_unknown = is_user_unknown;
+                }
+                return self.run.add(&self.store, &missed);
             }
             sleep(HOOK_POLL_INTERVAL);
         }

@@ -118,8 +118,7 @@ pub(super) fn add(
     if sharing_queue.is_some() {
         other_pusher.get_or_insert_default();
     }
-    // A daemon that was started by hand keeps its settings, so the hook's script could never be removed again.
-    if !job.is_read_only && !daemon::is_run_by_hand() {
+    if !job.is_read_only {
         let hook = PerRunHookScript {
             program: &env::current_exe().map_err(CliError::file("find", "this program"))?,
             queue: job.run().queue.dir().to_owned(),
@@ -144,7 +143,7 @@ pub(super) fn add(
     match applied {
         Err(CliError::LeftToOperator(manual_steps)) => {
             ui.warn(format_args!(
-                "builds may not use the cache, but are pushed: {manual_steps}"
+                "the daemon's builds may not use the cache, and only packages among them are pushed: {manual_steps}"
             ));
             Ok(())
         }
