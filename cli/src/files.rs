@@ -60,6 +60,14 @@ pub(crate) fn link(path: &Path, target: &Path) -> io::Result<()> {
     fs::rename(temporary, path)
 }
 
+/// This user's directory for what outlasts a command, but is no node's data.
+pub(crate) fn state_home() -> Option<PathBuf> {
+    let path_in = |name| std::env::var_os(name).map(PathBuf::from);
+    let dir = |name| path_in(name).filter(|dir| dir.is_absolute());
+    let base = dir("XDG_STATE_HOME").or_else(|| Some(dir("HOME")?.join(".local/state")))?;
+    Some(base.join("attic-node"))
+}
+
 /// Creates `dir` and its missing parents, so that only this user can enter them.
 pub(crate) fn create_private_dir(dir: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(dir)

@@ -54,6 +54,7 @@ mod meter;
 mod objects;
 pub(crate) mod plan;
 pub(crate) mod private;
+pub(crate) mod pushed_privately;
 pub(crate) mod session;
 mod state;
 mod upload;

@@ -21,6 +21,7 @@ use crate::machine::service;
 use crate::nix::build_log::BuildLogs;
 use crate::nix::{Closure, LocalStore, QueryExtent};
 use crate::push::plan::{PlannedPushPath, SendDecision};
+use crate::push::pushed_privately::PrivatePushRecords;
 use crate::push::{PlanOptions, PlannedPush, PushError, PushEvent, PushObserver, UploadOptions};
 use crate::ui::Ui;
 use crate::ui::progress::{JsonLinesObserver, ProgressPrinter};
@@ -160,14 +161,28 @@ pub(crate) fn report_too_large(
 
 /// Tells this machine's node, if it has one, which paths go from here to a private cache, so that it keeps them out of
 /// public ones. If the cache belongs to a tenant, they would look like the tenant's own pushes.
-pub(crate) async fn report_private_push(context: &Context, plan: &PlannedPush) {
-    if !plan.reply.is_private {
-        return;
-    }
+/// They also go into `records`, for later pushes through another node.
+pub(crate) async fn report_private_push(
+    context: &Context,
+    plan: &PlannedPush,
+    records: Option<PrivatePushRecords>,
+) {
     let hashes: Vec<_> = plan
         .cached_afterwards()
         .map(|info| *info.path.hash())
         .collect();
+    if !plan.reply.is_private {
+        // What a public cache has is no secret any more.
+        if let Some(records) = records.filter(PrivatePushRecords::exist) {
+            records.remove(&hashes);
+        }
+        return;
+    }
+    if let Some(Err(error)) = records.map(|records| records.add(&hashes)) {
+        context.ui.warn(format_args!(
+            "this machine cannot record that these paths are private: {error}"
+        ));
+    }
     for paths in hashes.chunks(PLAN_PATHS_MAX) {
         let Ok(node) = context.own_node_client() else {
             return;

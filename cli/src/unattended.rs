@@ -7,6 +7,7 @@ mod burst; // Gathers builds that end in quick succession into one push.
 pub(crate) mod evaluation;
 pub(crate) mod evaluator; // Decides which paths of a batch may be sent, so that nothing private is published.
 pub(crate) mod job;
+pub(crate) mod job_dir;
 mod process;
 pub(crate) mod pusher;
 pub(crate) mod run; // The files of a run, and its last pushes.

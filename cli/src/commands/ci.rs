@@ -12,7 +12,7 @@ use crate::format::chain;
 use crate::nix::built::SEARCH_INTERVAL;
 use crate::signals::StopSignals;
 use crate::ui::Ui;
-use crate::unattended::job::dir::JobDir;
+use crate::unattended::job_dir::JobDir;
 use crate::unattended::unhooked::MissedBuildFinder;
 use crate::unattended::worker::push_forever;
 

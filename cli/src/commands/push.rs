@@ -17,6 +17,7 @@ use crate::exit::{CliError, Result};
 use crate::format::count;
 use crate::nix::{Closure, LocalStore};
 use crate::push::plan::{DecisionTally, SendDecision};
+use crate::push::pushed_privately::PrivatePushRecords;
 use crate::push::uses::BuildInputReporter;
 use crate::push::{PlanOptions, PlannedPush, PushEvent, PushObserver};
 use crate::sending::{
@@ -261,7 +262,7 @@ impl PushInvocation<'_> {
         wait::check(&self.client, args).await?;
         wait::await_signer(self, &plan).await?;
         // For a private cache, the local node must remember that these paths are private.
-        report_private_push(self.context, &plan).await;
+        report_private_push(self.context, &plan, PrivatePushRecords::of_user()).await;
         let sends_any = plan.to_send().next().is_some();
         let mut failed = replan::push_to_the_end(self, plan, observer).await?;
         // Build inputs are reported as used, so that the cache keeps compilers. A repeated push is no new build.

@@ -30,7 +30,7 @@ use crate::nix::{LocalStore, QueryExtent};
 use crate::queue::backlog::{QueueBatch, QueueEntry};
 use crate::steps::private_builds::reserver::BuildReserver;
 use crate::ui::{Ui, unix_now};
-use crate::unattended::job::dir::JobDir;
+use crate::unattended::job_dir::JobDir;
 use crate::unattended::run::PerRunQueues;
 
 pub(crate) mod dir;

@@ -19,7 +19,7 @@ use attic_node_core::auto_push::policy::gather::{
 use attic_node_core::auto_push::policy::inputs::{BuildInput, InputGraph};
 use attic_node_core::auto_push::policy::substituters::AnonymousClient;
 use attic_node_core::auto_push::queue::reservations::ExecReservations;
-use attic_store::{CacheName, PublicKey};
+use attic_store::{CacheName, PublicKey, StorePathHash};
 use tokio::task::spawn_blocking;
 
 use crate::args::flags::CommonPushArgs;
@@ -29,10 +29,12 @@ use crate::exit::Result;
 use crate::nix::built::StoreMark;
 use crate::nix::{Closure, LocalStore, NixError};
 use crate::push::plan::{PlannedPushPath, SendDecision};
+use crate::push::pushed_privately::PrivatePushRecords;
 use crate::push::session::request_dry_run;
 use crate::push::{PushError, dry_run_plan, private};
 use crate::queue::backlog::{QueueBatch, is_of_other_user};
 use crate::unattended::evaluation::BatchEvaluation;
+use crate::unattended::job_dir::JobDir;
 
 /// The settings of a push that the decisions depend on.
 pub(crate) struct PushPolicyEvaluator {
@@ -231,6 +233,17 @@ impl PushPolicyEvaluator {
         for hash in &reply.published {
             unpublished.remove(hash);
         }
+        if !reply.is_private {
+            let unpublished = round
+                .iter()
+                .filter(|input| unpublished.contains(input.path.hash()));
+            for hash in self.find_pushed_privately(unpublished.copied(), reply) {
+                let found = privacy.entry(hash).or_default();
+                if !matches!(found, PathPrivacy::Private { .. }) {
+                    *found = PathPrivacy::Private { is_stored: false };
+                }
+            }
+        }
         let status_of = |input: &BuildInput| {
             let hash = input.path.hash();
             PathCacheStatus {
@@ -242,5 +255,25 @@ impl PushPolicyEvaluator {
             }
         };
         Ok(round.into_iter().map(status_of).collect())
+    }
+
+    /// The inputs that this machine has pushed to a private cache, except those that a public upstream has signed.
+    fn find_pushed_privately<'a>(
+        &self,
+        inputs: impl Iterator<Item = &'a BuildInput>,
+        reply: &PushPlanReply,
+    ) -> Vec<StorePathHash> {
+        let of_jobs = JobDir::all().into_iter().map(|dir| dir.private_pushes());
+        let all = of_jobs.chain(PrivatePushRecords::of_user());
+        let all: Vec<_> = all.filter(PrivatePushRecords::exist).collect();
+        let upstream = UpstreamKeys::for_inputs(reply);
+        inputs
+            .filter(|input| {
+                all.iter()
+                    .any(|records| records.contains(input.path.hash()))
+            })
+            .filter(|input| !upstream.has_signed(&input.info(), &self.store.store_dir))
+            .map(|input| *input.path.hash())
+            .collect()
     }
 }

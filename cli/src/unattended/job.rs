@@ -8,6 +8,7 @@
 //! claims/       the builds that an `attic-node exec` in the job has reserved, to push them itself
 //! runs/         queues (*runs*) of its builds, and of those that earlier jobs could not push
 //! failed/       a file for each job that has ended without all of its pushes
+//! pushed-privately/  the paths that jobs have pushed to private caches
 //! ```
 
 use std::fs::{self, Permissions};
@@ -25,15 +26,15 @@ use crate::exit::{CliError, Result};
 use crate::files;
 use crate::nix::built::StoreMark;
 use crate::path_filter::FilterArgs;
+use crate::push::pushed_privately;
 use crate::sending::new_observer;
 use crate::ui::Ui;
-use crate::unattended::job::dir::JobDir;
+use crate::unattended::job_dir::JobDir;
 use crate::unattended::process::BackgroundProcess;
 use crate::unattended::pusher::BatchPusher;
 use crate::unattended::run::PerRunQueues;
 use crate::unattended::runner::JobIdentity;
 
-pub(crate) mod dir;
 pub(crate) mod node;
 
 #[derive(Serialize, Deserialize)]
@@ -108,14 +109,14 @@ impl CiJob {
         serde_json::json!(self).to_string()
     }
 
-    /// Deletes all files of the job except `runs/` and `failed/`, which outlast it. `job.json` goes last, so that a
+    /// Deletes all files of the job except those that outlast it. `job.json` goes last, so that a
     /// kill leaves no credential that the next job would not find.
     pub(crate) fn delete(&self) -> Result<()> {
         let entries = fs::read_dir(&self.dir.0).map_err(CliError::file("read", &self.dir.0))?;
         for entry in entries.flatten() {
             let path = entry.path();
             let removed = match entry.file_name().to_str() {
-                Some(JOB | "runs" | "failed") => Ok(()),
+                Some(JOB | "runs" | "failed" | pushed_privately::DIR) => Ok(()),
                 _ if path.is_dir() => fs::remove_dir_all(&path),
                 _ => fs::remove_file(&path),
             };
@@ -139,6 +140,7 @@ impl CiJob {
         let mut pusher = BatchPusher::new(&context, &self.cache, args, PushTrigger::Job, observer)?;
         pusher.evaluator.reservations = Some(self.dir.reservations());
         pusher.evaluator.job_start = self.mark;
+        pusher.private_pushes = Some(self.dir.private_pushes());
         self.run().attach(&mut pusher);
         Ok(pusher)
     }

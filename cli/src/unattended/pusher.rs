@@ -25,6 +25,7 @@ use crate::format::chain;
 use crate::nix::{Closure, QueryExtent};
 use crate::path_filter::FilterArgs;
 use crate::push::plan::SendDecision;
+use crate::push::pushed_privately::PrivatePushRecords;
 use crate::push::uses::BuildInputReporter;
 use crate::push::{PlanOptions, PlannedPush, PushError, PushEvent, PushObserver};
 use crate::queue::PushQueue;
@@ -42,6 +43,8 @@ pub(crate) struct BatchPusher {
     observer: Arc<dyn PushObserver>,
     /// Collects the excluded paths, for a command that names them at its end.
     pub(crate) excluded: Option<PushQueue>,
+    /// Where a job records what it pushes to a private cache. A queue leaves that to its own node.
+    pub(super) private_pushes: Option<PrivatePushRecords>,
     pub(super) batch_max: usize,
     /// How many builds have stayed on this machine because they may contain secrets.
     pub(crate) kept_builds: u64,
@@ -95,6 +98,7 @@ impl BatchPusher {
             evaluator: PushPolicyEvaluator::new(context, cache.clone(), args, store, pusher),
             observer,
             excluded: None,
+            private_pushes: PrivatePushRecords::of_user().filter(|_| pusher == PushTrigger::Job),
             batch_max: BATCH_MAX,
             kept_builds: 0,
             failures: 0,
@@ -279,7 +283,7 @@ impl BatchPusher {
             let timed = entry.build_seconds.map(|seconds| (path.clone(), seconds));
             options.build_seconds.extend(timed);
         }
-        report_private_push(&self.context, &plan).await;
+        report_private_push(&self.context, &plan, self.private_pushes.clone()).await;
         let failed = match plan.push(&options, Arc::clone(&self.observer)).await {
             Err(PushError::PlanOutdated(_)) => return Ok(None),
             pushed => pushed?,

@@ -15,10 +15,9 @@
 //! credential. The next run for the same destination takes them over, and any run drops them after a week.
 
 use std::collections::BTreeSet;
-use std::env;
 use std::fs::{self, File};
 use std::io::{self, Write};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use attic_node_core::auto_push::policy::fetched::FetchedPathRecords;
@@ -453,14 +452,6 @@ impl PerRunQueues {
             }
         }
     }
-}
-
-/// This user's directory for what outlasts a command, but is no node's data.
-pub(crate) fn state_home() -> Option<PathBuf> {
-    let path_in = |name| env::var_os(name).map(PathBuf::from);
-    let dir = |name| path_in(name).filter(|dir| dir.is_absolute());
-    let base = dir("XDG_STATE_HOME").or_else(|| Some(dir("HOME")?.join(".local/state")))?;
-    Some(base.join("attic-node"))
 }
 
 /// Attempts to delete a run. A cancelled worker's thread may still create four files, and each can fail one attempt.

@@ -17,7 +17,7 @@ use crate::show::cluster::show_left;
 use crate::signals::interruptible;
 use crate::ui::Ui;
 use crate::unattended::job::CiJob;
-use crate::unattended::job::dir::JobDir;
+use crate::unattended::job_dir::JobDir;
 use crate::unattended::run::PushTimeLimits;
 use crate::unattended::runner::JobIdentity;
 use crate::unattended::unhooked::MissedBuildFinder;

@@ -28,7 +28,7 @@ use crate::steps::joining::{self, JoinOutcome};
 use crate::steps::private_builds;
 use crate::ui::{Ui, unix_now};
 use crate::unattended::job::CiJob;
-use crate::unattended::job::dir::JobDir;
+use crate::unattended::job_dir::JobDir;
 use crate::unattended::run::PerRunQueues;
 use crate::unattended::runner::JobIdentity;
 

@@ -15,9 +15,9 @@ use rustix::fs::{Access, access};
 use rustix::process::geteuid;
 
 use crate::exit::{CliError, Result};
+use crate::files::state_home;
 use crate::files::{create_private_dir, is_foreign_to_root, private_temp_dir};
 use crate::nix::LocalStore;
-use crate::unattended::run::state_home;
 
 pub(crate) struct HookOrSocketDir {
     pub(crate) dir: PathBuf,

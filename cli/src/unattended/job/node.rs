@@ -14,8 +14,8 @@ use crate::exit::{CliError, Result};
 use crate::machine::proxy;
 use crate::nix_conf::node_url;
 use crate::ui::Ui;
-use crate::unattended::job::dir::JobDir;
 use crate::unattended::job::{CiJob, is_readable};
+use crate::unattended::job_dir::JobDir;
 use crate::unattended::runner::JobIdentity;
 
 impl CiJob {

@@ -10,10 +10,11 @@ use rustix::process::geteuid;
 
 use crate::exit::{CliError, Result};
 use crate::files;
+use crate::files::state_home;
 use crate::machine::conf::sudo_user;
 use crate::machine::service::home_of;
+use crate::push::pushed_privately::PrivatePushRecords;
 use crate::queue::backlog::KEPT_MAX;
-use crate::unattended::run::state_home;
 use crate::unattended::runner::JobIdentity;
 
 /// A directory of jobs. Root has one, and so does a user who owns the Nix store and therefore needs no sudo.
@@ -46,6 +47,10 @@ impl JobDir {
 
     pub(crate) fn runs(&self) -> PathBuf {
         self.0.join("runs")
+    }
+
+    pub(crate) fn private_pushes(&self) -> PrivatePushRecords {
+        PrivatePushRecords::in_dir(&self.0)
     }
 
     /// The builds that an `exec` inside the job has reserved, which the job must skip.
