@@ -13,6 +13,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 use std::{env, panic, process, thread};
 
+use attic_node_core::auto_push::policy::fetched::FetchedPathRecords;
 use attic_node_core::auto_push::queue::dropped::BuildDropCause;
 use attic_node_core::auto_push::queue::reservations::ExecReservations;
 use attic_store::derivation::is_shell;
@@ -128,7 +129,10 @@ fn queue_built_paths(context: &Context, args: &PostBuildHookArgs) -> Result<(), 
     }
     let store = LocalStore::assumed();
     as_owner(&queue, || match args.gcroots {
-        Some(_) => add_to_run(&queue, &batch, &args.reservations),
+        Some(_) => {
+            record_inputs(&FetchedPathRecords::of_run(queue.dir()), &batch, &store);
+            add_to_run(&queue, &batch, &args.reservations)
+        }
         None if env::var_os(RESERVED_VARIABLE).is_some() => reserve(&queue, &batch, &store),
         None => add_to_queue(&queue, &batch, &store),
     })?;
@@ -151,6 +155,18 @@ fn queue_built_paths(context: &Context, args: &PostBuildHookArgs) -> Result<(), 
     Ok(())
 }
 
+/// **Source**: `runPostBuildHook` of Nix, which passes all settings of the build in `NIX_CONFIG`.
+fn record_inputs(records: &FetchedPathRecords, batch: &QueueBatch, store: &LocalStore) {
+    let settings = env::var("NIX_CONFIG").unwrap_or_default();
+    let substituters = settings
+        .lines()
+        .filter_map(|line| line.strip_prefix("substituters = "));
+    let substituters: Vec<&str> = substituters.flat_map(str::split_whitespace).collect();
+    if let Some(derivation) = batch.values().find_map(|entry| entry.derivation.as_ref()) {
+        records.add_inputs(store, derivation, &substituters);
+    }
+}
+
 /// Returns the paths and their derivations. The pusher reads a derivation to decide whether its outputs may be pushed,
 /// so it needs a GC root too, or Nix would collect it under `keep-derivations = false`.
 fn with_derivations(batch: &QueueBatch) -> BTreeSet<&StorePath> {
@@ -165,6 +181,7 @@ fn add_to_queue(
     store: &LocalStore,
 ) -> Result<(), HookError> {
     queue.create()?;
+    record_inputs(&FetchedPathRecords::of_queue(queue.dir()), batch, store);
     for path in with_derivations(batch) {
         queue.link(store.store_dir.as_str().as_ref(), path);
     }

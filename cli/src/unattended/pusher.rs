@@ -58,6 +58,8 @@ pub(crate) struct BatchPusher {
     warned_of_missing_derivation: bool,
     /// The private tooling that a note has named, so each gets only one.
     named_tooling: BTreeSet<StorePath>,
+    /// The derivations of the last batch that has failed, whose inputs are recorded.
+    recorded: BTreeSet<StorePath>,
 }
 
 pub(crate) enum BatchOutcome {
@@ -107,6 +109,7 @@ impl BatchPusher {
             hinted_upstream_skip: false,
             warned_of_missing_derivation: false,
             named_tooling: BTreeSet::new(),
+            recorded: BTreeSet::new(),
         })
     }
 
@@ -165,6 +168,7 @@ impl BatchPusher {
             Err(error) => error,
         };
         self.is_postponed = matches!(error, CliError::Postponed(_));
+        self.record_inputs(batch).await;
         let concerns_paths = !is_unavailable(&error) && !is_setup_error(&error);
         if concerns_paths && batch.len() > 1 {
             self.batch_max = batch.len() / 2;
@@ -184,6 +188,26 @@ impl BatchPusher {
             }
             _ => BatchOutcome::Unavailable(error),
         }
+    }
+
+    /// Records the inputs of builds that have to wait. No hook has done so for those that were found in another way.
+    async fn record_inputs(&mut self, batch: &QueueBatch) {
+        let Some(records) = self.evaluator.fetched_check.records.clone() else {
+            return;
+        };
+        let derivations: BTreeSet<StorePath> = batch
+            .values()
+            .filter_map(|entry| entry.derivation.clone())
+            .collect();
+        let new = &derivations - &self.recorded;
+        self.recorded = derivations;
+        let store = self.evaluator.store.clone();
+        let recording = spawn_blocking(move || {
+            for derivation in &new {
+                records.add_inputs(&store, derivation, &[]);
+            }
+        });
+        let _ = recording.await;
     }
 
     pub(crate) fn back_off(&mut self, error: &CliError) {

@@ -106,7 +106,7 @@ impl PerRunQueues {
     /// Has `pusher` keep its records with this run.
     pub(crate) fn attach(&self, pusher: &mut BatchPusher) {
         pusher.excluded = Some(self.excluded.clone());
-        let records = FetchedPathRecords(self.queue.dir().with_file_name(".fetched"));
+        let records = FetchedPathRecords::of_run(self.queue.dir());
         pusher.evaluator.fetched_check.records = Some(records);
     }
 

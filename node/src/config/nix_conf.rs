@@ -2,6 +2,7 @@
 //!
 //! **Source**: `loadConfFile` and `getUserConfigFiles` in Nix's `globals.cc`, `getConfigDir` in `users.cc`.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 
@@ -133,7 +134,38 @@ pub(crate) fn known_substituters() -> Vec<String> {
     let lines = all_assignments();
     let mut urls = words(&lines, &URL_SETTINGS, NIXOS_URL);
     urls.extend(words(&lines, &["trusted-substituters"], ""));
+    urls.into_iter()
+        .map(str::to_owned)
+        .chain(accepted_substituters())
+        .collect()
+}
+
+/// The substituters that apply to all users.
+pub(crate) fn system_substituters() -> Vec<String> {
+    let lines = system_assignments().unwrap_or_default();
+    let urls = words(&lines, &URL_SETTINGS, NIXOS_URL);
     urls.into_iter().map(str::to_owned).collect()
+}
+
+/// The substituters of flakes to which this user has given lasting consent.
+///
+/// **Source**: `trustedListPath` in Nix's `flake/config.cc`.
+fn accepted_substituters() -> Vec<String> {
+    let dir = |name| env::var_os(name).map(PathBuf::from);
+    let base = dir("XDG_DATA_HOME").or_else(|| Some(dir("HOME")?.join(".local/share")));
+    let data = dir("NIX_DATA_HOME").or_else(|| Some(base?.join("nix")));
+    let text = data.and_then(|dir| fs::read(dir.join("trusted-settings.json")).ok());
+    let settings: BTreeMap<String, BTreeMap<String, bool>> =
+        serde_json::from_slice(&text.unwrap_or_default()).unwrap_or_default();
+    let mut urls = Vec::new();
+    for (name, values) in &settings {
+        for (value, is_accepted) in values {
+            if *is_accepted && name.ends_with("substituters") {
+                urls.extend(value.split_whitespace().map(str::to_owned));
+            }
+        }
+    }
+    urls
 }
 
 /// Whether this user's Nix takes paths without a signature from some substituter.

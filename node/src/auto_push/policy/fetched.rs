@@ -7,9 +7,12 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
 use attic_store::nix_store_reader::{NixStoreReader, ValidPath};
-use attic_store::{PathInfo, StorePath};
+use attic_store::{NarHash, PathInfo, StorePath};
+use url::Url;
 
-use crate::sys::file::{FileSecrecy, replace_file};
+use crate::auto_push::policy::inputs::InputGraph;
+use crate::auto_push::policy::substituters::anonymous_url;
+use crate::config::nix_conf::{host_of_key, system_substituters, takes_unsigned_paths};
 use crate::sys::log::chain;
 
 /// Whether Nix has fetched a path from a binary cache. An unsigned path has instead been copied from another machine,
@@ -45,10 +48,10 @@ pub fn has_log_since(log_dir: &Path, derivation: &StorePath, time: u64) -> bool 
     })
 }
 
-/// Nix's records of the fetched paths that no cache was seen to serve to anybody. Nix forgets where a path came from
+/// Nix's records of the fetched paths that no cache has yet been seen to serve to anybody. Nix forgets where a path came from
 /// when it deletes it, while the builds that have copied from it stay.
 ///
-/// **Shape**: a directory with a JSON file for each path, named by its hash.
+/// **Shape**: a directory with a JSON file for each path, named by its hash, and a list of substituters.
 #[derive(Clone, Debug)]
 pub struct FetchedPathRecords(pub PathBuf);
 
@@ -58,23 +61,90 @@ impl FetchedPathRecords {
         Self(queue.join("fetched"))
     }
 
+    /// The records that the runs of `exec` or `ci` share with that of this queue.
+    pub fn of_run(queue: &Path) -> Self {
+        Self(queue.with_file_name(".fetched"))
+    }
+
+    /// Records the fetched inputs of a build, which Nix may collect before the build is judged. `substituters` are those
+    /// of its Nix command. Nix waits for this, so it skips the usual upstream, and does not wait for the disk.
+    pub fn add_inputs<S: NixStoreReader>(
+        &self,
+        store: &S,
+        derivation: &StorePath,
+        substituters: &[&str],
+    ) {
+        let text = store.derivation(derivation).unwrap_or_default();
+        let mut inputs = InputGraph::default().direct_inputs(store, &text);
+        inputs.retain(|path, derivation| derivation.is_some() && !self.file(path).exists());
+        if inputs.is_empty() {
+            return;
+        }
+        let closure = store.closure(&inputs.keys().cloned().collect());
+        let mut direct = closure.unwrap_or_default();
+        direct.retain(|valid| {
+            inputs.contains_key(&valid.info.path)
+                && !valid.registration.is_ultimate
+                && !valid.is_fetched_with_key(|name| host_of_key(name) == "cache.nixos.org")
+        });
+        if direct.is_empty() {
+            return;
+        }
+        let takes_unsigned = takes_unsigned_paths();
+        for valid in direct
+            .iter()
+            .filter(|valid| is_fetched(store, valid, takes_unsigned))
+        {
+            self.add(&valid.info);
+        }
+        self.add_substituters(substituters);
+    }
+
+    /// The substituters that builds have used, which a flake or a command may have named. The newest are last.
+    pub(super) fn substituters(&self) -> Vec<Url> {
+        let text = fs::read_to_string(self.0.join(SUBSTITUTERS)).unwrap_or_default();
+        text.lines().filter_map(anonymous_url).collect()
+    }
+
+    fn add_substituters(&self, words: &[&str]) {
+        let mut known = self.substituters();
+        let configured: Vec<Url> = system_substituters()
+            .iter()
+            .filter_map(|word| anonymous_url(word))
+            .collect();
+        let urls = words.iter().filter_map(|word| anonymous_url(word));
+        let new: Vec<Url> = urls
+            .filter(|url| !known.contains(url) && !configured.contains(url))
+            .collect();
+        if new.is_empty() {
+            return;
+        }
+        known.extend(new);
+        let kept = &known[known.len().saturating_sub(SUBSTITUTERS_MAX)..];
+        let lines: Vec<&str> = kept.iter().map(Url::as_str).collect();
+        self.write(&self.0.join(SUBSTITUTERS), &lines.join("\n"));
+    }
+
+    /// A record that a crash or a full disk has cut short stands for unknown contents.
     pub(super) fn find(&self, path: &StorePath) -> Option<PathInfo> {
-        serde_json::from_slice(&fs::read(self.file(path)).ok()?).ok()
+        let info = serde_json::from_slice(&fs::read(self.file(path)).ok()?);
+        Some(info.unwrap_or_else(|_| PathInfo::new(path.clone(), NarHash::of(b""), 0)))
     }
 
     pub(super) fn add(&self, info: &PathInfo) {
         let file = self.file(&info.path);
-        if file.exists() {
-            return;
+        if !file.exists() {
+            self.write(&file, &serde_json::to_string(info).expect("plain data"));
         }
-        // The write reports a directory that could not be made.
-        let _ = DirBuilder::new()
+    }
+
+    fn write(&self, file: &Path, text: &str) {
+        let dir = DirBuilder::new()
             .recursive(true)
             .mode(0o700)
             .create(&self.0);
-        let text = serde_json::to_string(info).expect("plain data");
-        if let Err(error) = replace_file(&file, &text, FileSecrecy::Secret) {
-            tracing::warn!(cause = chain(&error), "remember a private path");
+        if let Err(error) = dir.and_then(|()| fs::write(file, text)) {
+            tracing::warn!(cause = chain(&error), "remember a fetched path");
         }
     }
 
@@ -87,3 +157,6 @@ impl FetchedPathRecords {
         self.0.join(path.hash().to_string())
     }
 }
+
+const SUBSTITUTERS: &str = "substituters";
+const SUBSTITUTERS_MAX: usize = 16;

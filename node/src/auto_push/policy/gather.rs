@@ -167,6 +167,13 @@ impl AttributeGatherer {
         let Some(check) = self.fetched_check.clone() else {
             return;
         };
+        if let Some(records) = check.records.as_ref().filter(|_| self.push.is_public) {
+            for path in &self.inputs.paths[round.clone()] {
+                if path.attributes.is_fetched && path.attributes.is_published {
+                    records.remove(&path.path);
+                }
+            }
+        }
         let store_dir = store.store_dir();
         let (indices, infos): (Vec<usize>, Vec<PathInfo>) = round
             .filter_map(|index| Some((index, self.fetched_from_others(index, &check)?)))
@@ -177,7 +184,11 @@ impl AttributeGatherer {
                     .is_none()
             })
             .unzip();
-        let answers = check.client.access_to(&infos, &store_dir);
+        let used = check
+            .records
+            .as_ref()
+            .map_or_default(FetchedPathRecords::substituters);
+        let answers = check.client.access_to(&infos, &store_dir, &used);
         for ((index, info), access) in indices.into_iter().zip(infos).zip(answers) {
             let attributes = &mut self.inputs.paths[index].attributes;
             let silent_cache = match access {

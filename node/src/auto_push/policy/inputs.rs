@@ -172,7 +172,11 @@ impl InputGraph {
     }
 
     /// Returns a derivation's sources, and the outputs that it uses, each with the derivation that makes it.
-    fn direct_inputs(&mut self, store: &impl NixStoreReader, derivation: &str) -> DirectInputs {
+    pub(super) fn direct_inputs(
+        &mut self,
+        store: &impl NixStoreReader,
+        derivation: &str,
+    ) -> DirectInputs {
         let store_dir = store.store_dir();
         let parse = |path: &str| StorePath::parse_full(&store_dir, path).ok();
         let source_paths = sources(derivation).filter_map(parse);

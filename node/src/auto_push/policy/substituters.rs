@@ -1,8 +1,8 @@
 //! Asks binary caches whether they serve a path to anybody. A request has no credentials, and names only the hash of a
 //! path, as Nix's own does before a build. Blocks on the network.
 //!
-//! The caches are Nix's substituters, and the hosts after which a path's keys are named. The latter finds a cache that
-//! only a flake or another user names.
+//! The caches are Nix's substituters, also those of a flake or a command, and the hosts after which a path's keys are
+//! named.
 
 use std::collections::BTreeSet;
 use std::thread;
@@ -11,6 +11,7 @@ use std::time::Duration;
 use attic_store::http_client::ProxySettings;
 use attic_store::{NarHash, NarInfo, PathInfo, StoreDir, StorePathHash};
 use futures::stream::{self, FuturesUnordered, StreamExt};
+use tokio::time::{sleep, timeout};
 use url::{Host, Url};
 
 use crate::config::nix_conf::{host_of_key, known_substituters};
@@ -50,8 +51,13 @@ impl AnonymousClient {
         }
     }
 
-    /// Finds for each path whether some cache serves these contents.
-    pub(super) fn access_to(&self, paths: &[PathInfo], store_dir: &StoreDir) -> Vec<OpenAccess> {
+    /// Finds for each path whether some cache serves these contents. `used` are further substituters to ask.
+    pub(super) fn access_to(
+        &self,
+        paths: &[PathInfo],
+        store_dir: &StoreDir,
+        used: &[Url],
+    ) -> Vec<OpenAccess> {
         let key = |info: &PathInfo| (*info.path.hash(), info.nar_hash);
         let remembered = |info: &PathInfo| {
             if self.served.contains(&key(info)) {
@@ -65,7 +71,7 @@ impl AnonymousClient {
         let new: Vec<&PathInfo> = new
             .filter_map(|(info, known)| known.is_none().then_some(info))
             .collect();
-        let searches = self.search_all(&new, store_dir, &|_| true);
+        let searches = self.search_all(&new, store_dir, used, &|_| true);
         let mut answers = new.into_iter().zip(searches).map(|(info, search)| {
             let (memory, access) = match search {
                 Ok(_) => (&self.served, OpenAccess::Served),
@@ -88,7 +94,7 @@ impl AnonymousClient {
         store_dir: &StoreDir,
         is_wanted: &(impl Fn(&PathInfo) -> bool + Sync),
     ) -> Vec<Option<PathInfo>> {
-        let searches = self.search_all(paths, store_dir, is_wanted);
+        let searches = self.search_all(paths, store_dir, &[], is_wanted);
         searches.into_iter().map(Result::ok).collect()
     }
 
@@ -96,6 +102,7 @@ impl AnonymousClient {
         &self,
         paths: &[&PathInfo],
         store_dir: &StoreDir,
+        used: &[Url],
         is_wanted: &(impl Fn(&PathInfo) -> bool + Sync),
     ) -> Vec<Search> {
         if paths.is_empty() {
@@ -104,6 +111,7 @@ impl AnonymousClient {
         let substituters: BTreeSet<Url> = known_substituters()
             .iter()
             .filter_map(|word| anonymous_url(word))
+            .chain(used.iter().cloned())
             .collect();
         let searching = async {
             let tls = client_config(Vec::new());
@@ -186,11 +194,19 @@ impl AnonymousClient {
             return None;
         }
         let url = cache.join(&format!("{}.narinfo", info.path.hash())).ok()?;
-        let fetching = http.fetch_required(&url, NarInfo::LEN_MAX);
-        match tokio::time::timeout(TIMEOUT, fetching).await {
-            Ok(Ok(text)) => return Some(text.into()),
-            Ok(Err(error)) if !error.is_transient() => return Some(Vec::new()),
-            Ok(Err(_)) | Err(_) => {}
+        let fetching = async {
+            for pause in RETRY_PAUSES {
+                sleep(pause).await;
+                match http.fetch_required(&url, NarInfo::LEN_MAX).await {
+                    Ok(text) => return Some(text.into()),
+                    Err(error) if !error.is_transient() => return Some(Vec::new()),
+                    Err(_) => {}
+                }
+            }
+            None
+        };
+        if let Ok(Some(text)) = timeout(TIMEOUT, fetching).await {
+            return Some(text);
         }
         self.silent.insert(cache.clone());
         None
@@ -222,7 +238,7 @@ fn signing_hosts(info: &PathInfo) -> BTreeSet<&str> {
 }
 
 /// The root of an HTTP substituter, without its login and its parameters.
-fn anonymous_url(substituter: &str) -> Option<Url> {
+pub(super) fn anonymous_url(substituter: &str) -> Option<Url> {
     let mut url = Url::parse(substituter).ok().filter(is_http)?;
     url.set_query(None);
     url.set_username("").ok()?;
@@ -232,7 +248,14 @@ fn anonymous_url(substituter: &str) -> Option<Url> {
 }
 
 const PATHS_AT_ONCE: usize = 16;
-const TIMEOUT: Duration = Duration::from_secs(5);
+/// For all attempts together. It outlasts two name servers that do not answer, which take five seconds each.
+const TIMEOUT: Duration = Duration::from_secs(12);
+/// The pause before each attempt.
+const RETRY_PAUSES: [Duration; 3] = [
+    Duration::ZERO,
+    Duration::from_millis(100),
+    Duration::from_millis(500),
+];
 /// How long a refusal or a silence is remembered.
 const RETRY_AFTER: Duration = Duration::from_secs(30);
 /// A path that was once public is no secret afterwards, so this only limits the memory.
