@@ -129,7 +129,11 @@ impl PushPolicyEvaluator {
         let mut gatherer = AttributeGatherer::new(inputs, push, UpstreamKeys::for_inputs(&reply));
         gatherer.reservations.clone_from(&self.reservations);
         gatherer.fetched_check = Some(self.fetched_check.clone());
-        let own_keys = reply.old_public_keys.iter().chain([&reply.public_key]);
+        let own_keys = reply
+            .old_public_keys
+            .iter()
+            .chain(&reply.ended_keys)
+            .chain([&reply.public_key]);
         gatherer.own_keys = own_keys.flat_map(|key| key.parse::<PublicKey>()).collect();
         for (path, entry) in held_back.iter().chain(batch) {
             gatherer.add_queue_entry(path, entry);

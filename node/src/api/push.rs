@@ -108,6 +108,9 @@ pub struct PushPlanReply {
     /// The keys that it signed with before.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub old_public_keys: Vec<String>,
+    /// The keys that it has retired.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub ended_keys: Vec<String>,
     /// The server's chunker parameters; the client must use the same.
     pub chunker_version: u32,
     /// Largest request body in bytes the server takes in this session.

@@ -341,6 +341,10 @@ impl PrivacySnapshot<'_> {
         }
     }
 
+    pub(crate) fn current_and_ended_keys(&self, cache: &Cache) -> Vec<PublicKey> {
+        self.privacy.publisher.caches.current_and_ended_keys(cache)
+    }
+
     pub(crate) fn public_keys(&self) -> &TrustedKeys {
         &self.privacy.public_keys
     }

@@ -163,7 +163,7 @@ impl CacheRegistry {
         keys
     }
 
-    fn current_and_ended_keys(&self, cache: &Cache) -> Vec<PublicKey> {
+    pub(super) fn current_and_ended_keys(&self, cache: &Cache) -> Vec<PublicKey> {
         let ended = self.ended_keys.for_cache(&cache.name);
         [cache.own_keys.keys(), &ended].concat()
     }

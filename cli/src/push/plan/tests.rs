@@ -27,6 +27,7 @@ fn session(missing: &[u64], keys: &[&SecretKey]) -> PushPlanReply {
     PushPlanReply {
         quarantined_by_pusher: Default::default(),
         old_public_keys: Vec::new(),
+        ended_keys: Vec::new(),
         is_private: false,
         wait_because: None,
         lacks_signer: false,

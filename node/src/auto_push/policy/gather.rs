@@ -75,7 +75,7 @@ pub struct AttributeGatherer {
     pub reservations: Option<ExecReservations>,
     /// Without this, a fetched path is private only if the node says so.
     pub fetched_check: Option<FetchedPathCheck>,
-    /// The keys of the cache that is pushed to. Its readers could get what these have signed.
+    /// The keys of the cache that is pushed to, retired ones too. Its readers could get what these have signed.
     pub own_keys: TrustedKeys,
     /// The paths that `fetched_check` has found, by their index.
     pub unserved: BTreeMap<usize, UnservedPath>,

@@ -56,7 +56,11 @@ impl BuildEvaluator<'_> {
         };
         let mut gatherer = AttributeGatherer::new(queued(build), push, upstream);
         gatherer.reservations = Some(ExecReservations::of_queue(self.queue));
-        gatherer.own_keys = self.cache.own_keys.clone();
+        gatherer.own_keys = self
+            .privacy
+            .current_and_ended_keys(self.cache)
+            .into_iter()
+            .collect();
         gatherer.fetched_check = Some(FetchedPathCheck {
             client: Arc::clone(self.anonymous),
             records: Some(FetchedPathRecords::of_queue(self.queue)),

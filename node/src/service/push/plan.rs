@@ -141,7 +141,7 @@ fn compare_with_cache(push: &Push, plan: &PlanRequest) -> Result<PushPlanReply, 
     let mut quarantined_at = quarantines;
     // A time in the future comes from a clock that is ahead, and would make a new build look old.
     quarantined_at.retain(|_, at| *at <= unix_now());
-    let view = cache.view();
+    let view = services.local.caches.view_with_ended_keys(cache);
     let public_keys = local.privacy.public_keys.keys();
     let blocker = PushBlocker::find(services, cache);
     let to_check_for_copies = if plan.dry_run {
@@ -168,6 +168,7 @@ fn compare_with_cache(push: &Push, plan: &PlanRequest) -> Result<PushPlanReply, 
         store_dir: view.store_dir,
         public_key: view.public_key,
         old_public_keys: view.old_public_keys,
+        ended_keys: view.ended_keys,
         chunker_version: CHUNKER_VERSION.into(),
         body_max: local.config.push.body_max,
         requests_max: u32::try_from(local.config.push.uploads_max).unwrap_or(u32::MAX),
