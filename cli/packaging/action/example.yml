@@ -17,7 +17,7 @@ jobs:
           ticket: ${{ secrets.ATTIC_NODE_TICKET }}
           exclude: "*-disk-image"
           size-max: 2 GiB
-      - run: nix-build
+      - run: nix build
 
   without-a-secret:
     runs-on: self-hosted
@@ -30,4 +30,4 @@ jobs:
         with:
           cache: main
           endpoint: https://cache.example.org
-      - run: nix-build
+      - run: nix build

@@ -72,6 +72,83 @@ fn stored(path: &str) -> String {
 }
 
 #[test]
+fn an_input_that_nix_collects_before_the_first_push_is_judged_as_it_was() {
+    for (access, expected) in [
+        ("--private", &["own"][..]),
+        ("--public", &["own", "static"]),
+    ] {
+        let contractor = Contractor::new(access);
+        contractor.build_two();
+        let builder = &contractor.builder;
+        builder
+            .run(&format!("nix-store --delete {}", contractor.library))
+            .succeeds();
+        builder.flush();
+        assert_eq!(builder.names_in_main(), expected, "{access}");
+    }
+}
+
+#[test]
+fn a_cache_that_only_a_command_names_is_asked() {
+    let contractor = Contractor::new("--public");
+    let builder = &contractor.builder;
+    builder.run("attic-node unuse customer:acme").succeeds();
+    let build = linked("static", &derivation("acme-library", LIBRARY_SCRIPT));
+    let url = contractor.customer.url("acme");
+    builder
+        .run(&format!(
+            "nix-build --option extra-substituters {url} -E '{build}'"
+        ))
+        .succeeds();
+    builder.flush().succeeds();
+    assert_eq!(builder.names_in_main(), ["static"]);
+}
+
+#[test]
+fn a_machine_remembers_its_private_push_without_a_right_to_that_cache() {
+    let builder = QueueingMachine::new();
+    let other = TestNode::start();
+    other.run_ok(&["cache", "create", "secret"]);
+    let library = derivation("acme-library", LIBRARY_SCRIPT);
+    let data = other.data_dir().display();
+    builder
+        .run(&format!(
+            "attic-node --data-dir {data} exec secret -- nix-build -E '{library}'"
+        ))
+        .succeeds();
+    let build = linked("static", &library);
+    let refused = builder.run(&format!("attic-node exec main -- nix-build -E '{build}'"));
+    refused.exits_with(1).prints("comes from a private cache");
+    assert_eq!(builder.names_in_main(), [""; 0]);
+}
+
+#[test]
+fn a_retired_key_of_the_cache_is_not_foreign() {
+    let builder = QueueingMachine::new();
+    let old_key = builder.node.public_key("main");
+    let expression = derivation("acme-library", LIBRARY_SCRIPT);
+    let office = Workstation::new();
+    let library = office.build("acme-library", LIBRARY_SCRIPT);
+    let data = builder.node.data_dir().display();
+    office.run_ok(&format!("attic-node --data-dir {data} push main {library}"));
+    builder
+        .run(&format!(
+            "attic-node use main; nix-store --realise {library} --option substitute true"
+        ))
+        .succeeds();
+    builder
+        .node
+        .run_ok(&["key", "rotate", "main", "--no-confirm"]);
+    builder
+        .node
+        .run_ok(&["key", "retire", "main", &old_key, "--no-confirm"]);
+    builder.node.run_ok(&["rm", "main", &library]);
+    builder.build(&linked("static", &expression));
+    builder.flush().succeeds();
+    assert_eq!(builder.names_in_main(), ["static"]);
+}
+
+#[test]
 fn builds_that_refer_to_or_copy_from_a_private_path_are_held_back_even_after_unuse() {
     let contractor = Contractor::new("--private");
     let builder = &contractor.builder;
