@@ -179,14 +179,13 @@ fn recipes_push(nix: NixInstallMode, [has_ticket, ends_processes, is_action]: [b
 
 fn run_job(site: &CiRunnerFixture, nix: NixInstallMode, cell: JobVariant, name: &str) -> String {
     let builder = nix.user_for("nix-build");
-    site.run_as(
-        builder,
-        &format!(
-            "echo '{}' > default.nix",
-            derivation(name, "echo $name > $out")
-        ),
-    )
-    .succeeds();
+    let mut build = derivation(name, "echo $name > $out");
+    if matches!(nix, NixInstallMode::StartedByHand) {
+        // That daemon does not tell the user, so only packages are pushed.
+        build = build.replacen('{', "{ atticNodePublish = true;", 1);
+    }
+    site.run_as(builder, &format!("echo '{build}' > default.nix"))
+        .succeeds();
     let inputs: &[(&str, &str)] = if cell.has_ticket {
         &[("INPUT_TICKET", &site.ticket)]
     } else {
@@ -217,6 +216,26 @@ fn the_recipes_push_with_a_daemon_of_systemd() {
 #[test]
 fn the_recipes_push_with_a_daemon_that_was_started_by_hand() {
     recipes_push(NixInstallMode::StartedByHand, [true, false, true]);
+}
+
+#[test]
+fn a_job_fails_for_a_build_that_stays_because_the_daemon_does_not_tell_its_user() {
+    let site = CiRunnerFixture::new();
+    NixInstallMode::StartedByHand.set_up(&site.runner);
+    let job = |script: &str| {
+        site.runner
+            .root(&format!("{}; {script}", site.variables(false)))
+    };
+    job("attic-node ci start main").succeeds();
+    let build = |store: &str, name: &str| {
+        let expression = derivation(name, "echo $name > $out");
+        printed(job(&format!("nix-build --store {store} -E '{expression}'")).succeeds())
+    };
+    let (direct, unknown) = (build("local", "direct"), build("daemon", "unknown"));
+    job("attic-node ci finish")
+        .exits_with(1)
+        .prints("-unknown: it is no package");
+    assert!(site.has(&direct) && !site.has(&unknown));
 }
 
 #[test]
