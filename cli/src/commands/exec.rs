@@ -69,8 +69,8 @@ async fn run_and_push(
     let store = pusher.evaluator.store.clone();
     run.save_filter(&args.send.filter)?;
     run.attach(pusher);
-    run.inherit_leftovers(ui, pusher).await?;
     let started = unix_now();
+    run.inherit_leftovers(ui, pusher, started - 1).await?;
     // This position in Nix's database lets `warn_of_unseen` find later builds. An error only disables that warning.
     let mark = store.mark().ok();
     let mut command = Command::new(&args.command[0]);

@@ -221,8 +221,14 @@ impl PerRunQueues {
         self.add(store, &seen)
     }
 
-    /// Takes over what earlier runs for the same destination have left, and drops what is too old.
-    pub(crate) async fn inherit_leftovers(&self, ui: &Ui, pusher: &BatchPusher) -> Result<()> {
+    /// Takes over what earlier runs for the same destination have left, and drops what is too old. Paths are dated back
+    /// to `latest`, since the time tells them from this run's own.
+    pub(crate) async fn inherit_leftovers(
+        &self,
+        ui: &Ui,
+        pusher: &BatchPusher,
+        latest: u64,
+    ) -> Result<()> {
         let runs = self.queue.dir().with_file_name("");
         let dirs = fs::read_dir(&runs).map_err(CliError::file("read", &runs))?;
         for dir in dirs.flatten() {
@@ -259,6 +265,9 @@ impl PerRunQueues {
                     ui.note(format_args!(
                         "Also pushing {paths} that an earlier run has left"
                     ));
+                }
+                for entry in paths.values_mut() {
+                    entry.since = entry.since.min(latest);
                 }
                 self.add(&pusher.evaluator.store, &paths)?;
             }

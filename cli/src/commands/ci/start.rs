@@ -197,7 +197,8 @@ async fn set_up(
     let created = reservations.create();
     created.map_err(CliError::file("create", &reservations.0))?;
     let pusher = job.batch_pusher(ui, false)?;
-    job.run().inherit_leftovers(ui, &pusher).await?;
+    // After a repeated start, the leftovers are the job's own.
+    job.run().inherit_leftovers(ui, &pusher, u64::MAX).await?;
     job.pusher()
         .start(&job.global_args(), &["ci", "push"], &[])?;
     ui.note(format_args!(
