@@ -7,6 +7,7 @@
 //! Fetching a path or its narinfo renews it, which delays its expiry, so `--dry-run` fetches neither.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::iter::once;
 use std::path::Path;
 use std::{fs, mem};
 
@@ -239,12 +240,10 @@ impl<'a> PathDiagnoser<'a> {
                     let no_package = unbuilt.as_ref().and_then(shell::no_package_reason);
                     problems.extend(why_not_offered(path, &diagnoses, no_package));
                 }
-                let same_names = history::same_name_notices(self.viewer, self.caches, path).await;
-                if !same_names.is_empty()
-                    && requested
-                        .flake
-                        .as_deref()
-                        .is_some_and(has_uncommitted_changes)
+                if requested
+                    .flake
+                    .as_deref()
+                    .is_some_and(has_uncommitted_changes)
                 {
                     let title = "Your checkout has uncommitted changes, so probably nobody else has built this";
                     problems.push(Notice.of(
@@ -253,7 +252,8 @@ impl<'a> PathDiagnoser<'a> {
                         "Run `git stash` to get the build of the last commit.",
                     ));
                 } else {
-                    problems.extend(same_names);
+                    problems
+                        .extend(history::same_name_notices(self.viewer, self.caches, path).await);
                 }
                 return Ok((Vec::new(), problems));
             }
@@ -451,8 +451,7 @@ impl<'a> PathDiagnoser<'a> {
             .caches
             .first()
             .map(|cache| UpstreamKeys::all_for_cache(cache));
-        let Some((why, remedy)) =
-            shell::why_kept_here(path, packages_only, upstream.unwrap_or_default())?
+        let Some(kept) = shell::why_kept_here(path, packages_only, upstream.unwrap_or_default())?
         else {
             return Ok(None);
         };
@@ -460,11 +459,11 @@ impl<'a> PathDiagnoser<'a> {
         let cache = cache.map_or_else(|| "CACHE".to_owned(), |name| name.to_string());
         Ok(Some(Notice.of(
             format!("{} stays on this machine", path.name()),
-            why,
+            kept.why,
             format!(
                 "It may hold passwords. If all readers of the cache may see it and all that it refers to, run `attic-node push {cache} {}`.{}",
-                full_path(path),
-                remedy.map_or_default(|remedy| format!(" To share later builds, {remedy}."))
+                Vec::from_iter(once(path).chain(&kept.kept_reference).map(full_path)).join(" "),
+                kept.remedy.map_or_default(|remedy| format!(" To share later builds, {remedy}."))
             ),
         )))
     }
@@ -565,7 +564,15 @@ impl<'a> PathDiagnoser<'a> {
                 ),
             );
         }
-        let why = if self.caches.iter().any(|cache| cache.shared) {
+        let has_shared_cache = self.caches.iter().any(|cache| cache.shared);
+        if has_shared_cache && self.is_admin {
+            let why = "it is private, or comes from a private or quarantined path";
+            return (
+                why.to_owned(),
+                "`attic-node queue list` says which, and what releases it.".to_owned(),
+            );
+        }
+        let why = if has_shared_cache {
             "builds are shared through a cache that you may not read"
         } else {
             "builds are offered only in a cluster, which `attic-node cluster init` makes"

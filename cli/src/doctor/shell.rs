@@ -69,13 +69,20 @@ pub(super) fn is_fetched_here(path: &StorePath) -> bool {
     paths.any(|valid| valid.info.path == *path && valid.is_fetched_with_key(|_| true))
 }
 
-/// Why automatic pushes leave out a path that was built on this machine, if it may contain secrets, and what
-/// would share its later builds. Nix is queried for the path alone, without its closure.
+pub(super) struct KeptHere {
+    pub(super) why: String,
+    /// What would share its later builds.
+    pub(super) remedy: Option<String>,
+    /// A reference that `push` sends only as an argument.
+    pub(super) kept_reference: Option<StorePath>,
+}
+
+/// Why automatic pushes leave out a path that was built on this machine, if it may contain secrets.
 pub(super) fn why_kept_here(
     path: &StorePath,
     packages_only: bool,
     upstream: UpstreamKeys,
-) -> Result<Option<(String, Option<String>)>, NixError> {
+) -> Result<Option<KeptHere>, NixError> {
     let store = LocalStore::system();
     let mut found = store.query(&BTreeSet::from([path.clone()]), QueryExtent::Paths)?;
     let Some(valid) = found.paths.pop().map(ValidPath::from) else {
@@ -89,14 +96,20 @@ pub(super) fn why_kept_here(
     let attributes = &gatherer.inputs.paths[0].attributes;
     Ok(match (decision.kept_by, attributes.kind) {
         (Some(origin), _) => {
-            let file = gatherer.inputs.paths[origin]
-                .attributes
-                .personal_file
-                .as_ref();
-            Some((
-                gatherer.explain_kept(0, origin),
-                file.map(PersonalFile::remedy),
-            ))
+            let why = gatherer.explain_kept(0, origin);
+            let origin = &gatherer.inputs.paths[origin];
+            let closure = store.closure(&BTreeSet::from([path.clone()]))?;
+            let is_reference =
+                origin.path != *path && closure.iter().any(|valid| valid.info.path == origin.path);
+            Some(KeptHere {
+                why,
+                remedy: origin
+                    .attributes
+                    .personal_file
+                    .as_ref()
+                    .map(PersonalFile::remedy),
+                kept_reference: is_reference.then(|| origin.path.clone()),
+            })
         }
         (None, kind @ (PathKind::OtherBuild(_) | PathKind::Shell | PathKind::Download))
             if packages_only && decision.action != PushAction::Send =>
@@ -107,7 +120,11 @@ pub(super) fn why_kept_here(
             );
             let is_unread = kind == PathKind::OtherBuild(NoPackageReason::MissingDerivation);
             let remedy = (kind != PathKind::Shell && !is_unread).then(|| SET_ATTRIBUTE.to_owned());
-            Some((why, remedy))
+            Some(KeptHere {
+                why,
+                remedy,
+                kept_reference: None,
+            })
         }
         (None, _) => None,
     })

@@ -163,7 +163,7 @@ impl BatchEvaluation {
                     "if its downloads are no secret, publish them for all builds with `attic-node push {cache} {downloads}`"
                 )
             }
-            HoldBackCause::Private | HoldBackCause::WorkingTree => {
+            HoldBackCause::Private | HoldBackCause::WorkingTree | HoldBackCause::Unshared => {
                 format!("if all readers of \"{cache}\" may have that, {push}")
             }
             HoldBackCause::Quarantined

@@ -131,7 +131,15 @@ async fn push_remaining(ui: &Ui, job: &CiJob, limits: PushTimeLimits) -> Result<
         ui.warn(error);
     }
     let started = job.mark.map_or(0, |mark| mark.time);
-    run.push_remaining(ui, &mut pusher, started, limits).await
+    let pushed = run.push_remaining(ui, &mut pusher, started, limits).await;
+    if run
+        .queue
+        .read()
+        .is_ok_and(|queued| !queued.held_back().is_empty())
+    {
+        ui.hint("`attic-node push` has the job's rights only between `ci start` and `ci finish`, so add it to the job there");
+    }
+    pushed
 }
 
 /// Has the job's node leave the cluster. It is about to be deleted, so its paths are safe only once a member has them.

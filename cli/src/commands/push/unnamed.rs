@@ -1,4 +1,4 @@
-//! Keeps private paths, quarantined paths and working trees out of a push unless they are among its arguments.
+//! Keeps working trees, and unshared, private and quarantined paths out of a push unless they are among its arguments.
 
 use std::collections::BTreeSet;
 

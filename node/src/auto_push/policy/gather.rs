@@ -27,6 +27,7 @@ use crate::auto_push::policy::working_tree::PersonalFile;
 use crate::auto_push::queue::QueueEntry;
 use crate::auto_push::queue::reservations::ExecReservations;
 use crate::config::nix_conf::takes_unsigned_paths;
+use attic_store::derivation::publish_attribute;
 use attic_store::nix_store_reader::NixStoreReader;
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -234,12 +235,13 @@ impl AttributeGatherer {
 
     /// Adds the attributes that come from the Nix store. Call it after the last round.
     pub fn finish<S: NixStoreReader>(&mut self, store: &S) -> Result<(), S::Error> {
-        // Other kinds only excuse a `push` for what is private or quarantined, and reading them takes time.
+        // Kinds excuse a `push` for what is private or quarantined, and reading them takes time. Without such paths, it
+        // only has to find working trees and unshared builds.
         let is_harmless = |path: &BuildInput| {
             path.attributes.privacy == PathPrivacy::Public
                 && path.attributes.quarantined == QuarantineMatch::No
         };
-        let needs_only_trees =
+        let is_all_harmless =
             self.push.command == PushTrigger::Manual && self.inputs.paths.iter().all(is_harmless);
         let entries = self.entries.values();
         let blockers: BTreeSet<_> = entries.flat_map(|entry| entry.held_for.keys()).collect();
@@ -254,10 +256,12 @@ impl AttributeGatherer {
             let is_built_input = index >= self.closure_len && path.derivations().next().is_some();
             let may_skip =
                 path.is_from(&self.upstream) || (is_built_input && path.attributes.is_published);
-            let may_be_tree = path.attributes.is_missing
-                && !path.attributes.is_signed
-                && path.derivations().next().is_none();
-            if !may_skip && (may_be_tree || !needs_only_trees) {
+            let may_stay = || {
+                let text = path.derivation_text(store);
+                let may_be_tree = text.is_none() && !path.attributes.is_signed;
+                may_be_tree || text.as_deref().and_then(publish_attribute) == Some(false)
+            };
+            if !may_skip && (!is_all_harmless || (path.attributes.is_missing && may_stay())) {
                 classifier.classify(path);
             }
         }
@@ -270,7 +274,7 @@ impl AttributeGatherer {
             .paths
             .iter()
             .any(|path| path.attributes.personal_file.is_some());
-        if has_working_tree || !needs_only_trees {
+        if has_working_tree || !is_all_harmless {
             self.verify_upstream_signatures(store);
         }
         Ok(())

@@ -249,10 +249,10 @@ impl DecisionGraph<'_> {
     }
 
     fn hold_back(&mut self) {
-        use HoldBackCause::{Private, Quarantined, Unknown, WorkingTree};
+        use HoldBackCause::{Private, Quarantined, Unknown, Unshared, WorkingTree};
         // The first cause wins. Quarantine comes first, because for a private reference the user is told to push the
         // closure by hand, and that would lift a quarantine in it unnoticed.
-        for cause in [Quarantined, WorkingTree, Private, Unknown] {
+        for cause in [Quarantined, WorkingTree, Unshared, Private, Unknown] {
             let held_back = (0..self.paths.len())
                 .filter(|index| self.paths[*index].hold_back_cause(self.push) == Some(cause))
                 .map(|index| (index, hold_back_action(cause, index, false)));
@@ -298,7 +298,7 @@ impl DecisionGraph<'_> {
         let path = &self.paths[index];
         match path.hold_back_cause(self.push)? {
             HoldBackCause::Quarantined => Some(HoldBackCause::Quarantined),
-            HoldBackCause::WorkingTree => None,
+            HoldBackCause::WorkingTree | HoldBackCause::Unshared => None,
             _ if self.decisions[index].is_tooling => None,
             HoldBackCause::Unknown
                 if path.privacy == PathPrivacy::Unknown && !path.has_blocked_build =>
@@ -350,7 +350,12 @@ impl DecisionGraph<'_> {
             if is_needed {
                 continue;
             }
-            let omission = match self.left_to_other_cache(index).or(unless_needed[index]) {
+            let kept_by = self.decisions[index]
+                .kept_by
+                .filter(|origin| paths[*origin].is_unshared);
+            let unwanted = unless_needed[index]
+                .map(|omission| kept_by.map_or(omission, OmissionReason::KeptBy));
+            let omission = match self.left_to_other_cache(index).or(unwanted) {
                 Some(omission) if path.is_queued => omission,
                 Some(_) | None => OmissionReason::Unneeded,
             };
@@ -460,6 +465,8 @@ impl PathAttributes {
             Some(HoldBackCause::Private)
         } else if self.is_unnamed_working_tree() && !push.command.is_automatic() {
             Some(HoldBackCause::WorkingTree)
+        } else if self.is_unshared && !self.is_public() && push.command == PushTrigger::Manual {
+            Some(HoldBackCause::Unshared)
         } else if matches!(
             self.privacy,
             PathPrivacy::Unknown | PathPrivacy::Unconfirmed

@@ -44,9 +44,21 @@ impl PersonalFile {
     pub fn remedy(&self) -> String {
         match self {
             Self::Repository(_) => "build the project as a flake in git".to_owned(),
-            Self::Variables(name) | Self::Ignored { name, .. } => format!(
-                "filter that file out of the source, or if git tracks it, add `!{name}` to {GITIGNORE}"
-            ),
+            Self::Variables(name) | Self::Ignored { name, .. } => {
+                // The nearest file decides.
+                let gitignore = Path::new(name).with_file_name(GITIGNORE);
+                let mut pattern = String::new();
+                for character in name.rsplit('/').next().unwrap_or(name).chars() {
+                    if matches!(character, '[' | '*' | '?' | '\\') {
+                        pattern.push('\\');
+                    }
+                    pattern.push(character);
+                }
+                format!(
+                    "filter that file out of the source, or if git tracks it, add `!{pattern}` to {}",
+                    gitignore.display()
+                )
+            }
             Self::Unreadable(name) => format!("shorten {name}, and save it as UTF-8"),
         }
     }

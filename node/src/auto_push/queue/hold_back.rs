@@ -23,6 +23,8 @@ pub enum HoldBackCause {
     Quarantined,
     /// It is a working tree that no user has named.
     WorkingTree,
+    /// Its derivation forbids sharing it, and it is no argument of `push`.
+    Unshared,
 }
 
 impl HoldBackReason {
@@ -60,6 +62,7 @@ impl HoldBackCause {
             Self::Unknown => "may come from a private cache",
             Self::Quarantined => "is quarantined",
             Self::WorkingTree => "is a working tree",
+            Self::Unshared => "has `atticNodePublish = false`",
         }
     }
 }

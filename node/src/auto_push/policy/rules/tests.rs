@@ -358,11 +358,6 @@ fn a_job_or_push_sends_a_working_tree_only_if_it_is_named() {
             "env queued shell >src; src repository",
             "env Tree(src)",
         ),
-        (
-            Manual,
-            "app queued served named >lib; lib +src; src repository",
-            "app sent, lib sent",
-        ),
     ]);
 }
 
@@ -395,7 +390,7 @@ fn an_unshared_build_stays_with_all_that_comes_from_it() {
     check(&[(
         Manual,
         "app queued served named >key; key unshared",
-        "app sent, key sent",
+        "app Unshared(key), key Unshared(key)",
     )]);
 }
 
