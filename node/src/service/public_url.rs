@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use url::Url;
 
 use crate::local_node::LocalNode;
-use crate::service::public_url::probe::{ProbeRoute, UrlFailure};
+use crate::service::public_url::probe::{ProbeRoute, UrlFailure, UrlFailureKind};
 use crate::sys::file::{FileSecrecy, read_file, replace_file};
 use crate::sys::log::chain;
 use crate::sys::random::random;
@@ -167,11 +167,20 @@ impl PublicUrl {
             self.update(|findings| findings.was_opened = true).await;
         }
         let findings = self.findings.lock().clone();
+        let has_proxy = self.local.config.http.proxy_url().is_some();
         let mut outage = self.outage.lock();
         *outage = failure.map(|failure| Outage {
-            failure,
-            is_new: findings.was_opened || (findings.marks_probes.is_some() && !has_arrived),
+            is_new: match failure.kind {
+                UrlFailureKind::BadCertificate => findings.was_opened,
+                // If the server in front is up, only the way from inside may be blocked.
+                _ => {
+                    has_proxy
+                        && !has_arrived
+                        && (findings.was_opened || findings.marks_probes.is_some())
+                }
+            },
             is_lasting: outage.is_some(),
+            failure,
         });
     }
 

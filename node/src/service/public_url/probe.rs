@@ -46,6 +46,7 @@ pub(crate) struct UrlFailure {
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum UrlFailureKind {
     Unreachable,
+    BadCertificate,
     NotUpgraded,
     Redirected,
     BadGateway,
@@ -111,14 +112,18 @@ pub(crate) async fn open(config: &Config, url: Url) -> Result<(), UrlFailure> {
             });
         }
     };
+    let cause = chain(&error);
     let kind = match error {
+        // The error of rustls is wrapped in I/O errors that hide its type.
+        WebSocketError::Http(_) if cause.contains("invalid peer certificate") => {
+            UrlFailureKind::BadCertificate
+        }
         WebSocketError::Http(_) => UrlFailureKind::Unreachable,
         WebSocketError::NotUpgraded => UrlFailureKind::NotUpgraded,
         WebSocketError::Redirected(_) => UrlFailureKind::Redirected,
         WebSocketError::BadGateway(_) => UrlFailureKind::BadGateway,
         WebSocketError::Status(_) | WebSocketError::Handshake(_) => UrlFailureKind::OtherResponse,
     };
-    let cause = chain(&error);
     Err(UrlFailure { kind, cause })
 }
 

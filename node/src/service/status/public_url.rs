@@ -29,12 +29,7 @@ impl Worker for PublicUrlWatcher {
             return Ok(UNTIL_WOKEN);
         };
         own.check(self.0.cluster.get().is_some()).await;
-        let is_troubled = own.hides_visitors() || own.outage().is_some();
-        Ok(if is_troubled {
-            TROUBLED_INTERVAL
-        } else {
-            INTERVAL
-        })
+        Ok(INTERVAL)
     }
 }
 
@@ -101,11 +96,14 @@ fn outage_problem(services: &Services, own: &PublicUrl) -> Option<Problem> {
         UrlFailureKind::OtherResponse => {
             "Have the proxy pass all paths below this address to the node, without a login, and allow WebSockets."
         }
+        UrlFailureKind::BadCertificate if outage.is_new => {
+            "Renew its certificate, and serve the whole chain."
+        }
         UrlFailureKind::Unreachable if outage.is_new && !has_web_member(&cluster) => {
-            "It has worked before. Check that the proxy or tunnel runs, and that its name and certificate are valid."
+            "It has worked before. Check that the proxy or tunnel runs, and that its name still resolves."
         }
         // Many routers do not forward their own public address from inside, so members outside may still get through.
-        UrlFailureKind::Unreachable => {
+        UrlFailureKind::Unreachable | UrlFailureKind::BadCertificate => {
             let title =
                 format!("This machine cannot open its own URL {url}, so it was not checked");
             let hint = format!("On a machine outside, `curl {url}healthz` must print \"ok\".");
@@ -133,7 +131,7 @@ async fn check_members_url(services: &Services, cluster: &Cluster) -> Option<Pro
         .await
         .err()?;
     let hint = match failure.kind {
-        UrlFailureKind::Unreachable => CHECK_THIS_MACHINE,
+        UrlFailureKind::Unreachable | UrlFailureKind::BadCertificate => CHECK_THIS_MACHINE,
         _ => "Run `sudo attic-node doctor` on that member.",
     };
     let name = cluster.member.name_of(node);
@@ -150,5 +148,5 @@ const PASS_WEBSOCKETS: &str = "Have the proxy pass WebSockets to the node, with 
     Connection, and add X-Forwarded-For. In nginx, add `proxy_http_version 1.1;`, \
     `proxy_set_header Upgrade $http_upgrade;`, `proxy_set_header Connection $http_connection;` and \
     `proxy_set_header X-Forwarded-For $remote_addr;`.";
-const INTERVAL: Duration = Duration::from_secs(30);
-const TROUBLED_INTERVAL: Duration = Duration::from_secs(10);
+/// A proxy that stops marking its requests lets visitors in for this long.
+const INTERVAL: Duration = Duration::from_secs(10);
