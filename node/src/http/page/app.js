@@ -67,8 +67,10 @@ function signInView() {
   const token = h("input", { type: "password", required: "", autocomplete: "off" });
   const usualDirectory = about.service ? "/var/lib/attic-node" : "~/.local/share/attic-node";
   const submit = async () => {
+    const wasVisitor = about.visitor;
     await signIn(token.value);
     await checkHealth();
+    if (wasVisitor && !about.admin) history.replaceState(null, "", "#use");
     navigate();
   };
   if (about.visitor) {

@@ -42,8 +42,6 @@ fn a_colleague_learns_what_to_ask_for_and_gets_lines_with_the_tokens_step() {
     let text = browser.wait_for_text("Get a token");
     assert!(!text.contains("admin-token"), "{text}");
     browser.submit("Token", &node.issue_token("colleague", &["--pull", "main"]));
-    browser.wait_for_text("Sign out");
-    browser.press("Use");
     let text = browser.wait_for_text("extra-substituters = https://localhost:1/main");
     assert!(text.contains("machine localhost login"), "{text}");
 }
