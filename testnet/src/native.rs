@@ -19,7 +19,17 @@ use crate::upload::SyntheticUpload;
 
 /// Pushes a path to `main`, sending every chunk. Returns whether the node reports it as stored.
 pub fn push(address: SocketAddr, token: &str, upload: &SyntheticUpload) -> Result<bool> {
-    push_planned(address, token, upload, true, &chunks(&upload.nar))
+    push_to(address, token, "main", upload)
+}
+
+/// Like [`push`], to another cache.
+pub fn push_to(
+    address: SocketAddr,
+    token: &str,
+    cache: &str,
+    upload: &SyntheticUpload,
+) -> Result<bool> {
+    push_planned(address, token, cache, upload, true, &chunks(&upload.nar))
 }
 
 /// Like [`push`], without declaring the NAR size.
@@ -28,7 +38,7 @@ pub fn push_unannounced(
     token: &str,
     upload: &SyntheticUpload,
 ) -> Result<bool> {
-    push_planned(address, token, upload, false, &chunks(&upload.nar))
+    push_planned(address, token, "main", upload, false, &chunks(&upload.nar))
 }
 
 /// As [`push`], with chunks of `len` bytes whatever the contents.
@@ -39,12 +49,13 @@ pub fn push_in_fixed_chunks(
     len: usize,
 ) -> Result<bool> {
     let chunks: Vec<Vec<u8>> = upload.nar.chunks(len).map(<[u8]>::to_vec).collect();
-    push_planned(address, token, upload, true, &chunks)
+    push_planned(address, token, "main", upload, true, &chunks)
 }
 
 fn push_planned(
     address: SocketAddr,
     token: &str,
+    cache: &str,
     upload: &SyntheticUpload,
     declare_size: bool,
     chunks: &[Vec<u8>],
@@ -56,7 +67,7 @@ fn push_planned(
         nar_hash: info.nar_hash,
         nar_size,
     };
-    let plan = PlanRequest::new("main".parse().expect("a name"), vec![path]);
+    let plan = PlanRequest::new(cache.parse().expect("a name"), vec![path]);
     let plan = serde_json::to_vec(&plan).expect("JSON");
     let session: PushPlanReply =
         parse_response(address, token, Request::post("/_node/v1/push", plan))?;

@@ -23,13 +23,14 @@ struct PathRecipe {
     seed: TestRng,
     len: usize,
     path: String,
-    references: Vec<String>,
+    dependency: Option<usize>,
     /// Makes the contents of a second build, if the path is not reproducible.
     other_build: Option<TestRng>,
 }
 
 struct ExpectedPathStatus {
     is_live: bool,
+    was_removed: bool,
     /// Whether a quiet period with all members has followed the last change.
     is_settled: bool,
     history: Vec<String>,
@@ -57,15 +58,28 @@ impl ExpectedPaths {
             seed,
             len,
             path,
-            references: Vec::new(),
+            dependency: None,
             other_build: None,
         });
         number
     }
 
     pub(super) fn add_reference(&mut self, number: usize, dependency: usize) {
-        let name = base_name(&self.recipes[dependency].path).to_owned();
-        self.recipes[number].references.push(name);
+        self.recipes[number].dependency = Some(dependency);
+    }
+
+    pub(super) fn has_referrer(&self, entry: SoakPath) -> bool {
+        let mut recipes = self.recipes.iter();
+        recipes.any(|recipe| recipe.dependency == Some(entry.number))
+    }
+
+    /// Whether the path or its reference was ever removed from the cache.
+    pub(super) fn follows_removal(&self, entry: SoakPath) -> bool {
+        let dependency = self.recipes[entry.number].dependency;
+        dependency.into_iter().chain([entry.number]).any(|number| {
+            let state = self.states.get(&SoakPath { number, ..entry });
+            state.is_some_and(|state| state.was_removed)
+        })
     }
 
     pub(super) fn add_build(&mut self, seed: &mut TestRng, number: usize) {
@@ -82,7 +96,10 @@ impl ExpectedPaths {
         for seed in [&recipe.seed].into_iter().chain(&recipe.other_build) {
             let mut upload = make(seed.clone(), entry.number, recipe.len);
             upload.hash = hash_part(&recipe.path).to_owned();
-            upload.references.extend_from_slice(&recipe.references);
+            if let Some(dependency) = recipe.dependency {
+                let name = base_name(&self.recipes[dependency].path);
+                upload.references.push(name.to_owned());
+            }
             builds.push(upload);
         }
         builds
@@ -97,12 +114,15 @@ impl ExpectedPaths {
     }
 
     pub(super) fn record_removal(&mut self, entry: SoakPath, story: String) {
-        self.change(entry, story).is_live = false;
+        let state = self.change(entry, story);
+        state.is_live = false;
+        state.was_removed = true;
     }
 
     fn change(&mut self, entry: SoakPath, story: String) -> &mut ExpectedPathStatus {
         let fate = self.states.entry(entry).or_insert(ExpectedPathStatus {
             is_live: false,
+            was_removed: false,
             is_settled: false,
             history: Vec::new(),
         });

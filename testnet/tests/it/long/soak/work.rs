@@ -1,5 +1,6 @@
 //! The pushes, reads and removals that the soak test performs between its events.
 
+use testnet::native;
 use testnet::upload::SyntheticUpload;
 
 use super::model::{CACHES, JOB_PATHS, SoakPath, pick, sample};
@@ -161,17 +162,27 @@ impl SoakTest {
 
     /// Returns whether the member took it. It may have another build, or a cap and no room.
     fn push_build(&mut self, member: usize, entry: SoakPath, build: &SyntheticUpload) -> bool {
+        let node = &self.cluster[member];
         for request in build.requests(entry.cache) {
-            let response = self.cluster[member].send_as_admin(request);
+            let response = node.send_as_admin(request);
             if response.status == 507 && member == self.capped {
                 self.say(&format!("member {member} has no room for a push"));
                 return false;
             }
-            if response.status == 409 && self.model.has_two_builds(entry) {
+            let has_two_builds = self.model.has_two_builds(entry);
+            if response.status == 409 && self.model.follows_removal(entry) {
+                // Only the node's own protocol lifts a quarantine, or leaves out a reference that was removed.
+                let pushed = native::push_to(node.address(), &node.token(), entry.cache, build);
+                if !matches!(pushed, Ok(true)) {
+                    assert!(has_two_builds || member == self.capped, "{pushed:?}");
+                    return false;
+                }
+            } else if response.status == 409 && has_two_builds {
                 self.say(&format!("member {member} has another build"));
                 return false;
+            } else {
+                response.assert_accepted();
             }
-            response.assert_accepted();
         }
         self.model
             .record_push(entry, self.describe_step("push", member));
@@ -180,13 +191,15 @@ impl SoakTest {
 
     fn remove(&mut self, member: usize, subcommand: &str, entries: &[SoakPath]) {
         for cache in CACHES {
-            let paths: Vec<&str> = entries
-                .iter()
-                .filter(|entry| entry.cache == cache)
-                .map(|entry| self.model.path(*entry))
-                .collect();
+            let removed = || entries.iter().filter(|entry| entry.cache == cache);
+            let paths: Vec<&str> = removed().map(|entry| self.model.path(*entry)).collect();
+            let mut command = vec![subcommand, cache];
+            // Otherwise a later push of the referrer may bring the path back.
+            if subcommand == "rm" && removed().any(|entry| self.model.has_referrer(*entry)) {
+                command.push("--force");
+            }
             if !paths.is_empty() {
-                self.cluster[member].run_ok(&[&[subcommand, cache], paths.as_slice()].concat());
+                self.cluster[member].run_ok(&[command, paths].concat());
             }
         }
         for entry in entries {
