@@ -44,6 +44,9 @@ impl CopySimulation {
 
     /// No disk fills and no member leaves, so a pusher keeps the closure of its push.
     fn run_with_references(&mut self) -> InvariantResult {
+        if self.random.chance(0.2) {
+            self.race_return_with_forced_removal()?;
+        }
         for _ in 0..BUSY_TIMES {
             for _ in 0..STEPS {
                 self.wait(STEP);
@@ -62,6 +65,27 @@ impl CopySimulation {
             Some(at) => Err((Invariant::UnusedPathsGo, format!("{at} still stores paths"))),
             None => Ok(()),
         }
+    }
+
+    /// Three members act on one library without hearing of each other, which random steps hardly ever arrange.
+    fn race_return_with_forced_removal(&mut self) -> InvariantResult {
+        let mut paths = self.paths.clone();
+        paths.retain(|path| path.cache == self.caches[1]);
+        let (library, old, new) = (paths[0], paths[1], paths[5]);
+        self.push_with_references(OWNER, old);
+        self.run_quiet_period()?;
+        let running = self.running();
+        let (remover, forcer) = (self.choose(&running), self.choose(&running));
+        self.remove_closure(remover, old);
+        self.push_with_references(OWNER, new);
+        self.wait(STEP);
+        self.remove(forcer, library, RemovalReason::Removed);
+        self.fetch_logs(OWNER, remover);
+        if self.must_return(OWNER, library) {
+            self.bring_back(OWNER, library);
+        }
+        self.end_step()?;
+        self.run_quiet_period()
     }
 
     /// Only the second cache has forced removals, after which a closure may be incomplete.

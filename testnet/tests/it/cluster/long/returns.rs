@@ -90,7 +90,7 @@ fn status_warns_of_a_needed_path_that_no_member_can_bring_back() {
         let problems = cluster[0].status().problems;
         problems
             .iter()
-            .any(|problem| problem.remedy.contains(&remedy))
+            .any(|problem| problem.detail.contains(&remedy))
     };
     until("the gap to be reported", warns);
     cluster[1].push(&[&bundle]).succeeds();

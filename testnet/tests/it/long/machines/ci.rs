@@ -158,6 +158,11 @@ fn jobs_push_what_they_build(machine: fn(&mut MachineLab) -> DebianContainer) {
             .authorised(&office)
             .realise(&[&path])
             .succeeds();
+        if cache == "team" {
+            // Only the list of its private paths outlasts a job.
+            runner
+                .root_ok("cd /var/lib; rm -r attic-node-ci/pushed-privately; rmdir attic-node-ci");
+        }
         assert_eq!(untouched(), before);
     }
     run_action(

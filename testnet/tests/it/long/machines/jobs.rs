@@ -352,6 +352,9 @@ fn at_night_a_job_pushes_its_own_builds_and_no_private_path() {
     step("attic-node ci start team").succeeds();
     let library = build(&site.runner, "library");
     step("attic-node ci finish").succeeds();
+    // The later jobs must learn from members that the library is private, as they would on another runner.
+    site.runner
+        .root_ok("rm -r /var/lib/attic-node-ci/pushed-privately");
     let narinfo = format!("/team/{}.narinfo", &library["/nix/store/".len()..][..32]);
     until("the reader to know the library", || {
         reader.send_as_admin(Request::get(&narinfo)).status == 200
@@ -517,8 +520,10 @@ fn the_result_of_a_remote_builder_is_pushed_without_a_hook() {
     site.runner.root_ok("echo 'builders = local?root=/var/remote&system-features=far - - 1 1 far\nsandbox = true\nsandbox-paths = /bin /lib /lib64? /usr' >> /etc/nix/nix.conf");
     NixInstallMode::StartedByHand.set_up(&site.runner);
     site.step(1, "attic-node ci start main").succeeds();
-    let far = derivation("far", "echo far > $out")
-        .replace(" }", r#" requiredSystemFeatures = [ "far" ]; }"#);
+    let far = derivation("far", "echo far > $out").replace(
+        " }",
+        r#" requiredSystemFeatures = [ "far" ]; atticNodePublish = true; }"#,
+    );
     let path = printed(site.runner.user(&format!("nix-build -E '{far}'")));
     site.step(1, "attic-node ci finish").succeeds();
     assert!(site.has(&path));

@@ -97,7 +97,7 @@ fn a_refused_change_of_rights_changes_nothing_and_keeps_the_input() {
     );
     browser.submit("Writes", "no/cache");
     browser.wait_for_text("Pattern no/cache");
-    let typed = browser.evaluate("document.querySelectorAll('dialog[open] input')[1].value");
+    let typed = browser.evaluate("document.querySelectorAll('dialog[open] input')[2].value");
     assert_eq!(typed, "no/cache");
     assert!(is_admin());
     browser.submit("Writes", "main");

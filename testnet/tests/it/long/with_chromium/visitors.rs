@@ -58,7 +58,12 @@ fn a_withdrawn_ticket_leaves_the_screen() {
     browser.press("Make a ticket");
     browser.wait_for_text("It works once");
     let tickets: Vec<attic_node_core::api::tickets::TicketView> = node.api_get("cluster/tickets");
-    node.run_ok(&["ticket", "revoke", &tickets[0].id.to_string()]);
+    node.run_ok(&[
+        "ticket",
+        "revoke",
+        &tickets[0].id.to_string(),
+        "--no-confirm",
+    ]);
     let text = browser.wait_for_text("used or withdrawn");
     assert!(!text.contains("It works once"), "{text}");
 }

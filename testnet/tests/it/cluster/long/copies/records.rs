@@ -3,6 +3,7 @@
 use std::fs::{self, File};
 
 use testnet::cluster::ProcessCluster;
+use testnet::native;
 use testnet::program::until;
 use testnet::seed::TestRng;
 use testnet::upload::SyntheticUpload;
@@ -58,7 +59,7 @@ fn an_offline_push_outlasts_rm_but_no_quarantine() {
     wait_all_return(&cluster, &[0, 1], &bad.path(), 404);
 
     // Now the pusher has seen the quarantine.
-    cluster[1].publish("main", &bad);
+    assert!(native::push(cluster[1].address(), &cluster[1].token(), &bad).unwrap());
     wait_copies(&cluster, &[0, 1], &bad.path(), 2);
 }
 
