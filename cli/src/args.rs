@@ -472,16 +472,16 @@ pub(crate) struct CacheSettingsArgs {
     /// Order in which Nix asks its caches, lower first
     #[arg(long, value_name = "N", allow_negative_numbers = true)]
     pub(crate) priority: Option<i32>,
-    /// In pushes to this node, skip paths that carry a valid signature of this key, `name:base64`
+    /// In pushes, skip paths that carry a valid signature of this key, `name:base64`
     /// (repeatable)
     ///
     /// The keys replace the list, which at first has that of cache.nixos.org. An empty argument empties it.
-    /// Each node of a cluster has its own list.
+    /// On the cache's owner, this holds for all members that have no list of their own.
     #[arg(long, value_name = "KEY", alias = "upstream-cache-key", value_parser = parse_optional_key)]
     pub(crate) skip_signed_by: Vec<PublicKeyOrEmpty>,
-    /// In pushes to this node, skip no path for its signatures [possible values: true, false]
+    /// In pushes, skip no path for its signatures [possible values: true, false]
     ///
-    /// Each node of a cluster has its own setting.
+    /// On the cache's owner, this holds for all members that have no setting of their own.
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true",
           require_equals = true, hide_possible_values = true)]
     pub(crate) cache_everything: Option<bool>,
@@ -517,6 +517,13 @@ pub(crate) struct CacheSettingsArgs {
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true",
           require_equals = true, hide_possible_values = true)]
     pub(crate) tenant: Option<bool>,
+    /// Make it a team cache, like `main` [possible values: true, false]
+    ///
+    /// Every installed machine then uses and trusts it, so its writers can run code on all of them. Over
+    /// https it needs a token, also after `--team=false`. Only an administrator can set this.
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true",
+          require_equals = true, hide_possible_values = true)]
+    pub(crate) team: Option<bool>,
     /// Size limit on this node, in NAR bytes as shown by `du`, such as 10GiB; or none
     ///
     /// A push that would exceed the quota is refused. Each node of a cluster has its own quota.

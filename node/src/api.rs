@@ -12,11 +12,11 @@
 
 use serde::{Deserialize, Serialize};
 
-pub(crate) use self::caches::FIRST_CACHE;
 pub use self::caches::{
     CacheCreateRequest, CachePatch, CacheView, KeyImport, KeyRetire, KeyRotate, RetentionPeriod,
-    RetiringKey, is_first_cache,
+    RetiringKey,
 };
+pub(crate) use self::caches::{FIRST_CACHE, is_first_cache};
 pub use self::cluster::{
     ClusterCache, ClusterId, ClusterInitReply, ClusterInitRequest, ClusterStatus, ClusterView,
     ConnectionDirection, CopyShortageCause, EmptyBody, InviteReply, InviteRequest, JoinReply,

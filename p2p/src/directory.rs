@@ -35,6 +35,7 @@ use crate::directory::statements::{PermanentStatements, VersionedStatements};
 use crate::ids::{CacheId, ClusterId, NodeId, RecordId};
 use crate::interner::Interner;
 use crate::log::{LogError, LogStore};
+use crate::membership::admin_note::{AdminNote, NoteSubject};
 use crate::membership::certificate::Certificate;
 use crate::membership::genesis::ClusterGenesis;
 use crate::membership::revocation::{Revocation, RevocationSubject};
@@ -47,6 +48,7 @@ use crate::record::{
 use crate::segment::ForkProof;
 use crate::signed::Signed;
 
+pub use crate::directory::admin_notes::{TeamMark, TicketHistory};
 pub use crate::directory::author::LogTip;
 pub(crate) use crate::directory::author::{NODES_MAX, log_dependencies};
 pub use crate::directory::changes::{DirectoryChange, FoldResult};
@@ -59,6 +61,7 @@ pub use crate::directory::views::{
     RenewalOfRemovedPush, fallback_names,
 };
 
+mod admin_notes;
 mod attachments;
 mod author; // How far one log is folded, and its checkpoint.
 mod changes;
@@ -136,6 +139,8 @@ pub struct Directory {
     /// The nodes that have not left. This saves scanning `members`, which also has a month of ended CI jobs.
     staying: BTreeSet<NodeId>,
     rights: VersionedStatements<NodeId, Signed<MemberRights>>,
+    /// The digest leaves these out, since they decide nothing about paths.
+    admin_notes: VersionedStatements<NoteSubject, Signed<AdminNote>>,
     caches: VersionedStatements<CacheId, Signed<CacheConfig>>,
     /// The keys of caches that members were given, each with the dot of its record.
     grants: VersionedStatements<(CacheId, NodeId, CacheRight), (Signed<KeyGrant>, RecordId)>,
@@ -224,6 +229,7 @@ impl Directory {
             members: VersionedStatements::default(),
             staying: BTreeSet::new(),
             rights: VersionedStatements::default(),
+            admin_notes: VersionedStatements::default(),
             caches: VersionedStatements::default(),
             grants: VersionedStatements::default(),
             pins: BTreeMap::new(),

@@ -8,6 +8,7 @@
 //! cluster key ── certificate                    a founder, a renewal, a counted ticket
 //! cluster key ── delegation ── certificate      an open ticket, a delegated issuer
 //! cluster key ── rights                         replace those of a certificate
+//! cluster key ── note                           marks a team cache, or says whose a ticket is
 //! cluster key ── revocation                      takes a node or a ticket out again
 //! ```
 //!
@@ -37,6 +38,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 pub mod address;
+pub mod admin_note;
 pub mod backup;
 mod bounded; // Limits the length of untrusted lists.
 pub mod certificate;

@@ -31,6 +31,7 @@ use attic_store::{NarHash, StorePath, StorePathHash, byte_accessors};
 use serde::{Deserialize, Serialize};
 
 use crate::ids::{CacheId, NodeId, RecordId};
+use crate::membership::admin_note::AdminNote;
 use crate::membership::certificate::Certificate;
 use crate::membership::ended_jobs::EndedJobs;
 use crate::membership::revocation::Revocation;
@@ -41,7 +42,7 @@ use crate::signed::Signed;
 
 pub use crate::raw_record::{RECORD_LEN_MAX, RawRecord, RecordError};
 pub use crate::record::cache::{
-    CacheConfig, CacheGenesis, CacheRight, KeyGrant, RequiredSigners, TenantOwnershipFlag,
+    CacheConfig, CacheFlag, CacheGenesis, CacheRight, KeyGrant, RequiredSigners, SkippedSigners,
 };
 pub use crate::record::contact::{MemberContact, RelayHubReason};
 pub use crate::record::key_history::KeyPeriod;
@@ -110,6 +111,7 @@ pub enum Record {
     Attachment(Attachment),
     /// Drops the logs of ended CI jobs. The author has copied their live records.
     Forget(Signed<EndedJobs>),
+    AdminNote(Signed<AdminNote>),
     /// A record of a newer release, kept as it is.
     Unknown {
         kind: u8,
@@ -385,6 +387,7 @@ impl Record {
             Self::Presence(presence) => (kind::PRESENCE, presence.encode()),
             Self::Attachment(attachment) => (kind::ATTACHMENT, to_postcard(attachment)),
             Self::Forget(signed) => (kind::FORGET, signed.encode()),
+            Self::AdminNote(signed) => (kind::ADMIN_NOTE, signed.encode()),
             Self::Unknown { kind, body } => (*kind, body.to_vec()),
         }
     }
@@ -423,6 +426,7 @@ fn decode_known(kind: u8, body: &[u8]) -> Option<Record> {
         kind::PRESENCE => Record::Presence(MemberPresence::decode(body)?),
         kind::ATTACHMENT => Record::Attachment(read(body)?),
         kind::FORGET => Record::Forget(Signed::decode(body).ok()?),
+        kind::ADMIN_NOTE => Record::AdminNote(Signed::decode(body).ok()?),
         _ => return None,
     })
 }
@@ -481,6 +485,7 @@ pub(crate) mod kind {
     pub(crate) const ATTACHMENT: u8 = 25;
     pub(crate) const FORGET: u8 = 26;
     pub(crate) const CONTACT: u8 = 27;
+    pub(crate) const ADMIN_NOTE: u8 = 28;
 }
 
 impl RawRecord<'_> {

@@ -543,6 +543,7 @@ impl<L: LogStore> Replica<L> {
             | Record::Durable(_)
             | Record::RevokedTokens(_)
             | Record::Rights(_)
+            | Record::AdminNote(_)
             | Record::Tombstones(_)
             | Record::Withdraw(_)
             | Record::Contact(_)

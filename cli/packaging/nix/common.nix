@@ -102,7 +102,7 @@ in
       type = types.listOf (types.strMatching "[A-Za-z0-9_+*-]+");
       default = [ ];
       example = [ "main" ];
-      description = "Caches that Nix substitutes from, with whatever keys the node has for them. `*` stands for all public caches of the cluster, also later ones, except those of tenants.";
+      description = "Caches that Nix substitutes from, with whatever keys the node has for them. `main` stands for all team caches too. `*` stands for all public caches of the cluster, also later ones, except those of tenants.";
     };
 
     privateCaches = mkOption {

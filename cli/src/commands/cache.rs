@@ -3,7 +3,7 @@
 use attic_node_core::api::advice::add_right;
 use attic_node_core::api::token::CachePattern;
 use attic_node_core::api::{
-    CacheCreateRequest, CachePatch, CacheView, PeerState, RetentionPeriod, Role, is_first_cache,
+    CacheCreateRequest, CachePatch, CacheView, PeerState, RetentionPeriod, Role,
 };
 use attic_node_core::config::keys::NIXOS_KEY;
 use attic_store::cache_name::CacheName;
@@ -42,7 +42,7 @@ async fn create(context: &Context, args: CacheCreateArgs) -> Result<()> {
     let client = context.client()?;
     let mut settings = patch_from_args(&args.settings);
     settings.shared = args.local.then_some(false);
-    settings.public = Some(args.settings.public);
+    settings.public.get_or_insert(settings.team == Some(true));
     let create = CacheCreateRequest {
         name: args.cache,
         settings,
@@ -79,9 +79,10 @@ async fn list(context: &Context, json: JsonArgs) -> Result<()> {
             view.name.to_string(),
             visibility(view).to_owned(),
             view.priority.to_string(),
+            if view.team { "yes" } else { "no" }.to_owned(),
         ]
     };
-    let head = ["CACHE", "VISIBILITY", "PRIORITY"];
+    let head = ["CACHE", "VISIBILITY", "PRIORITY", "TEAM"];
     ui.table(head, 2..3, caches.iter().map(row))?;
     for view in &caches {
         if let Some(founded) = &view.founded_as {
@@ -180,12 +181,18 @@ async fn warn_of_excluded_servers(ui: &Ui, client: &Client, view: &CacheView) {
     }
 }
 
-/// Warns about the given settings that a cluster does not replicate. A node without a cluster gets a note too, since a
+/// Warns about the given settings that hold only on this node. A node without a cluster gets a note too, since a
 /// server is usually set up before the others are invited.
 fn warn_of_node_local_settings(ui: &Ui, settings: &CacheSettingsArgs, view: &CacheView) {
     let options = [
-        ("--skip-signed-by", !settings.skip_signed_by.is_empty()),
-        ("--cache-everything", settings.cache_everything.is_some()),
+        (
+            "--skip-signed-by",
+            !settings.skip_signed_by.is_empty() && view.own_skip_list,
+        ),
+        (
+            "--cache-everything",
+            settings.cache_everything.is_some() && view.own_cache_everything,
+        ),
         ("--quota", settings.quota.is_some()),
     ];
     let given: Vec<&str> = options
@@ -237,6 +244,7 @@ fn print_cache(ui: &Ui, view: &CacheView) -> Result<()> {
         ("Name", view.name.to_string()),
         ("Visibility", visibility(view).to_owned()),
         ("Readers", readers_text(view).to_owned()),
+        ("Team", view.team.to_string()),
         ("Tenant", view.tenant.to_string()),
         ("Cluster", sharing_text(view)),
         ("Priority", view.priority.to_string()),
@@ -271,7 +279,7 @@ fn visibility(view: &CacheView) -> &'static str {
 fn readers_text(view: &CacheView) -> &'static str {
     if !view.is_open() {
         "only those with a token for it"
-    } else if is_first_cache(view.founded_as.as_ref().unwrap_or(&view.name)) {
+    } else if view.is_closed_to_visitors() {
         "whoever can reach a node that has it, without a token; over https or through a proxy only if [[cache]] says public = true"
     } else {
         "whoever can reach a node that has it, without a token"
@@ -308,6 +316,7 @@ fn patch_from_args(settings: &CacheSettingsArgs) -> CachePatch {
         },
         keep_references: settings.keep_references,
         tenant: settings.tenant,
+        team: settings.team,
         quota: settings.quota,
     }
 }

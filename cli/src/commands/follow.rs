@@ -101,12 +101,12 @@ async fn sync_settings(
     if args.file.is_some() {
         select_caches(changes, args, client, node, &mut desired).await?;
     } else {
-        // Update keys and URLs, drop destroyed caches, and add new ones if the operator has agreed to that.
+        // Update keys and URLs, drop destroyed caches, and add team caches and the others that the operator wants.
         node.correct(&mut desired, is_abandoned);
-        node.add_new_caches(&mut desired, &store_dir());
         let used = current.caches.iter();
         let destroyed = used.filter(|cache| desired.urls(&cache.name).is_empty());
         dropped_caches::add(destroyed.map(|cache| cache.name.clone()));
+        node.add_new_caches(&mut desired, &store_dir());
     }
     // Nix's token loses the right to read the caches that are gone.
     let dropped = current.urls_missing_in(&desired);
@@ -123,7 +123,7 @@ async fn sync_settings(
 }
 
 /// Sets exactly the caches that the options name. A pattern with `*` matches only the cluster's public caches that do
-/// not belong to a tenant, who could otherwise run code on this machine.
+/// not belong to a tenant, who could otherwise run code on this machine. `main` brings the other team caches along.
 async fn select_caches(
     changes: ChangeReporter<'_>,
     args: &FollowKeysArgs,
@@ -138,10 +138,13 @@ async fn select_caches(
                 && cache.is_safe_for_all_users(&store_dir)
                 && pattern.matches(&cache.name))
     };
+    let follows_team = args.cache.iter().any(|pattern| pattern.as_str() == "main");
     desired.caches.clear();
     for cache in &node.caches {
         let is_listed = args.cache.iter().any(|pattern| matches(pattern, cache));
-        if is_listed || args.private.contains(&cache.name) {
+        let is_for_team =
+            follows_team && cache.is_team_cache && cache.is_safe_for_all_users(&store_dir);
+        if is_listed || is_for_team || args.private.contains(&cache.name) {
             desired.use_cache(&cache.name, &cache.substituter);
         }
     }

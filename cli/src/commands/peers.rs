@@ -275,7 +275,7 @@ fn problem_notes(peer: &PeerView) -> Vec<String> {
         return vec![FORKED_NOTE.to_owned()];
     }
     if peer.needs_upgrade {
-        return vec!["is refused, as its version is older than 0.9.0: upgrade it".to_owned()];
+        return vec!["is refused, as its version is older than 0.9.0, or than 0.11.0 in a cluster with team caches: upgrade it".to_owned()];
     }
     let mut notes = Vec::new();
     if peer.pending {

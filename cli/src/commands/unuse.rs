@@ -51,6 +51,8 @@ pub(super) async fn run(context: &Context, args: &UnuseArgs) -> Result<()> {
         for url in &urls {
             desired.unuse_cache(cache, url);
         }
+    } else {
+        desired.decline_cache(cache);
     }
     let client = context.client().ok();
     token::withdraw(changes, client.as_ref(), &current, &mut desired, &urls).await?;

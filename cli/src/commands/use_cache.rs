@@ -5,7 +5,7 @@
 
 use std::path::{Path, PathBuf};
 
-use attic_node_core::api::{CacheView, advice, is_first_cache};
+use attic_node_core::api::{CacheView, advice};
 use attic_node_core::config::nix_conf::system_conf_dir;
 use attic_store::cache_name::CacheName;
 use rustix::process::geteuid;
@@ -43,7 +43,7 @@ pub(super) async fn run(context: &Context, args: &UseArgs) -> Result<()> {
         let mut may_need_token = !cache.is_open();
         if let Some(public_url) = client.about().await.ok().and_then(|about| about.public_url) {
             substituter.url = format!("{public_url}{}", args.cache);
-            may_need_token |= is_first_cache(&cache.name);
+            may_need_token |= cache.is_closed_to_visitors();
         } else if client.endpoint().is_loopback() {
             ui.note(advice::LOOPBACK_ADDRESS);
         }
@@ -222,7 +222,7 @@ async fn add_cache(
     let machine = LockedMachine::lock(changes, scope.clone())?;
     let mut desired = machine.setup();
     if scope.conf_file().is_some() {
-        desired.use_cache(&cache.name, substituter);
+        desired.use_named_cache(&cache.name, substituter);
         desired.has_current_defaults = true;
         // Refresh the node's other caches too. The lock keeps us from overwriting newer keys of the `follow` service.
         if let Ok(about) = client.about().await {

@@ -12,7 +12,7 @@ use reqwest::Url;
 
 use crate::client::{Client, Endpoint};
 use crate::exit::Result;
-use crate::machine::new_caches::NewCachePolicy;
+use crate::machine::new_caches::{NewCachePolicy, TeamCacheUse};
 use crate::machine::setup::{MachineSetup, UsedCache};
 use crate::nix::LocalStore;
 use crate::nix::settings::NixSettings;
@@ -36,6 +36,7 @@ pub(crate) struct NodeCache {
     pub(crate) is_public: bool,
     pub(crate) is_shared: bool,
     pub(super) is_tenant_cache: bool,
+    pub(crate) is_team_cache: bool,
     pub(super) store_dir: String,
     /// All former signing keys, even those that are still valid. The cache's lines in nix.conf are recognised by them.
     pub(super) ended_keys: Vec<String>,
@@ -65,6 +66,7 @@ impl NodeCaches {
                 is_public: view.public,
                 is_shared: view.shared,
                 is_tenant_cache: view.tenant,
+                is_team_cache: view.team,
                 store_dir: view.store_dir.clone(),
                 ended_keys: [&view.ended_keys[..], &view.old_public_keys].concat(),
             })
@@ -130,12 +132,19 @@ impl NodeCaches {
         }
     }
 
-    /// Adds the cluster's new caches if the operator has agreed to that, and records that they were seen.
+    /// Follows the team caches. Adds the cluster's other new caches if the operator has agreed to that, and records that
+    /// they were seen.
     pub(crate) fn add_new_caches(&self, setup: &mut MachineSetup, store_dir: &str) {
         let Some(mut new_caches) = setup.new_caches.take() else {
             return;
         };
         new_caches.known.retain(|name| self.get(name).is_some());
+        new_caches
+            .team
+            .retain(|name, state| *state == TeamCacheUse::Declined || self.get(name).is_some());
+        for cache in &self.caches {
+            cache.follow_team_mark(setup, &mut new_caches, store_dir);
+        }
         for cache in self.caches.iter().filter(|cache| cache.is_shared) {
             let is_new = new_caches.known.insert(cache.name.clone());
             if is_new
@@ -148,7 +157,7 @@ impl NodeCaches {
         setup.new_caches = Some(new_caches);
     }
 
-    /// Makes the changes of `install`, which trusts `main` and the cache `pushed`. With `answer`, the operator accepts
+    /// Makes the changes of `install`, which trusts the team caches and the cache `pushed`. With `answer`, the operator accepts
     /// or declines the other public caches. `is_first` is set only at the first `install` or on joining, so that a
     /// removed cache does not come back unless it is named.
     pub(crate) fn install(
@@ -160,10 +169,10 @@ impl NodeCaches {
         answer: Option<bool>,
     ) {
         for cache in &self.caches {
-            let is_default = cache.name.as_str() == "main" || answer == Some(true);
+            let is_default = (cache.is_main() && cache.is_team_cache) || answer == Some(true);
             let is_wanted = pushed == Some(&cache.name) || (is_first && is_default);
             if is_wanted && cache.is_safe_for_all_users(store_dir) {
-                setup.use_cache(&cache.name, &cache.substituter);
+                setup.use_named_cache(&cache.name, &cache.substituter);
             }
         }
         // A changed answer applies only to the caches that appear after it.
@@ -198,6 +207,41 @@ impl NodeCaches {
 }
 
 impl NodeCache {
+    pub(crate) fn is_main(&self) -> bool {
+        self.name.as_str() == "main"
+    }
+
+    /// Adds the cache when it becomes a team cache, and removes it when that ends. The operator's own choices stay.
+    fn follow_team_mark(
+        &self,
+        setup: &mut MachineSetup,
+        policy: &mut NewCachePolicy,
+        store_dir: &str,
+    ) {
+        let name = &self.name;
+        let url = &self.substituter.url;
+        let is_wanted = self.is_team_cache && self.is_safe_for_all_users(store_dir);
+        let is_used = setup.caches.iter().any(|used| used.matches(name, url));
+        let next = match (policy.team.get(name), is_wanted) {
+            // Only `install` adds `main` at first, because earlier releases kept no record of `unuse main`.
+            (None, true) if self.is_main() && !is_used => return,
+            // The operator has added it.
+            (None | Some(TeamCacheUse::Ended), true) if is_used && !self.is_main() => return,
+            (None | Some(TeamCacheUse::Ended), true) => {
+                setup.use_cache(name, &self.substituter);
+                TeamCacheUse::Followed
+            }
+            (Some(TeamCacheUse::Followed), false) => {
+                if policy.is_agreed != Some(true) || !self.is_safe_for_all_users(store_dir) {
+                    setup.remove_cache(name, url);
+                }
+                TeamCacheUse::Ended
+            }
+            _ => return,
+        };
+        policy.team.insert(name.clone(), next);
+    }
+
     /// Whether Nix may be set to use the cache for all users, without anybody naming it. A private cache would become
     /// readable to them all, and a tenant's would let the tenant run code here.
     pub(crate) fn is_safe_for_all_users(&self, store_dir: &str) -> bool {

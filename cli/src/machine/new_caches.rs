@@ -1,9 +1,10 @@
-//! Stores `install --follow-new-caches`: whether the cluster's future caches go into nix.conf automatically.
+//! Stores which of the cluster's caches go into nix.conf automatically: team caches, and with
+//! `install --follow-new-caches` all public ones.
 //!
 //! **Shape** of the file: `yes`, `no` or `unasked`, then the caches that have been seen, one on each line. So a cache
-//! that the operator has refused, or removes again, stays out.
+//! that the operator has refused, or removes again, stays out. Lines like `followed:ci` give each [`TeamCacheUse`].
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 
 use attic_store::CacheName;
@@ -12,6 +13,32 @@ use attic_store::CacheName;
 pub(crate) struct NewCachePolicy {
     pub(crate) is_agreed: Option<bool>,
     pub(super) known: BTreeSet<CacheName>,
+    pub(super) team: BTreeMap<CacheName, TeamCacheUse>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum TeamCacheUse {
+    /// Nix uses it because it is a team cache.
+    Followed,
+    /// It was followed, and is no team cache any more.
+    Ended,
+    /// The operator has run `unuse`.
+    Declined,
+}
+
+impl TeamCacheUse {
+    fn prefix(self) -> &'static str {
+        match self {
+            Self::Followed => "followed:",
+            Self::Ended => "ended:",
+            Self::Declined => "declined:",
+        }
+    }
+
+    fn parse_line(line: &str) -> Option<(CacheName, Self)> {
+        let mut all = [Self::Followed, Self::Ended, Self::Declined].into_iter();
+        all.find_map(|state| Some((line.strip_prefix(state.prefix())?.parse().ok()?, state)))
+    }
 }
 
 impl NewCachePolicy {
@@ -28,6 +55,7 @@ impl NewCachePolicy {
         };
         Some(Self {
             is_agreed,
+            team: words.clone().filter_map(TeamCacheUse::parse_line).collect(),
             known: words.filter_map(|word| word.parse().ok()).collect(),
         })
     }
@@ -41,6 +69,9 @@ impl NewCachePolicy {
         for name in &self.known {
             text += name.as_str();
             text.push('\n');
+        }
+        for (name, state) in &self.team {
+            text += &format!("{}{name}\n", state.prefix());
         }
         text
     }

@@ -10,7 +10,7 @@ use crate::machine::build_hook::BuildHookSetup;
 use crate::machine::hook::HookState;
 use crate::machine::netrc::{NetrcLogin, TokenEntries};
 use crate::machine::netrc_file::NetrcFile;
-use crate::machine::new_caches::NewCachePolicy;
+use crate::machine::new_caches::{NewCachePolicy, TeamCacheUse};
 use crate::nix_conf::{Substituter, is_same_cache};
 use crate::path_filter::FilterArgs;
 
@@ -109,17 +109,31 @@ impl MachineSetup {
         }
     }
 
+    /// Adds a cache at the operator's wish, so that it stays if it ceases to be a team cache.
+    pub(crate) fn use_named_cache(&mut self, name: &CacheName, substituter: &Substituter) {
+        self.use_cache(name, substituter);
+        if let Some(new_caches) = &mut self.new_caches {
+            new_caches.team.remove(name);
+        }
+    }
+
     pub(super) fn remove_cache(&mut self, name: &CacheName, url: &str) {
         self.caches.retain(|cache| !cache.matches(name, url));
         self.lost_caches
             .retain(|(lost, cache)| lost != name || !is_same_cache(&cache.url, url));
     }
 
-    /// Removes a cache at the operator's wish, and marks it as known, so that it is not added again automatically.
+    /// Removes a cache at the operator's wish, so that it is not added again automatically.
     pub(crate) fn unuse_cache(&mut self, name: &CacheName, url: &str) {
         self.remove_cache(name, url);
+        self.decline_cache(name);
+    }
+
+    /// Keeps a cache from being added automatically.
+    pub(crate) fn decline_cache(&mut self, name: &CacheName) {
         if let Some(new_caches) = &mut self.new_caches {
             new_caches.known.insert(name.clone());
+            new_caches.team.insert(name.clone(), TeamCacheUse::Declined);
         }
     }
 

@@ -61,6 +61,18 @@ pub struct CacheView {
     /// Whether the cache belongs to a tenant. Such a cache affects only the machines that use it.
     #[serde(default)]
     pub tenant: bool,
+    /// Whether it is a team cache: installed machines use it by themselves, and visitors need a token.
+    #[serde(default)]
+    pub team: bool,
+    /// Whether it was a team cache, and so still needs a token from visitors.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub was_team: bool,
+    /// Whether this member has set its own keys to skip, and does not follow the cache's owner in that.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub own_skip_list: bool,
+    /// The same for `cache_everything`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub own_cache_everything: bool,
     /// Limit on the cache's NAR bytes, before deduplication; absent if unlimited. Set per node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub quota: Option<u64>,
@@ -71,13 +83,19 @@ impl CacheView {
     pub fn is_open(&self) -> bool {
         self.public && !self.needs_token
     }
+
+    /// Whether the cache needs a token over https and through a proxy, even if it is public. A node's configuration can
+    /// open it all the same.
+    pub fn is_closed_to_visitors(&self) -> bool {
+        self.team || self.was_team || is_first_cache(self.founded_as.as_ref().unwrap_or(&self.name))
+    }
 }
 
 /// The cache with which every node starts.
 pub(crate) const FIRST_CACHE: &str = "main";
 
 /// Whether this is the cache with which a node has started, also if joining a cluster has renamed it.
-pub fn is_first_cache(name: &CacheName) -> bool {
+pub(crate) fn is_first_cache(name: &CacheName) -> bool {
     let Some(suffix) = name.as_str().strip_prefix(FIRST_CACHE) else {
         return false;
     };
@@ -156,6 +174,9 @@ pub struct CachePatch {
     /// See [`CacheView::tenant`]. A token that may create only some names cannot choose: its caches are a tenant's.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tenant: Option<bool>,
+    /// See [`CacheView::team`]. Only the admin token may set it, and in a cluster only on an administrator.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub team: Option<bool>,
     /// See [`CacheView::quota`]; 0 lifts it. Any node of a cluster may change its own.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub quota: Option<u64>,

@@ -496,7 +496,7 @@ pub struct PeerView {
     /// The name of that member, or else its id.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub via_name: Option<String>,
-    /// Whether it runs a version before 0.9.0, and is therefore refused.
+    /// Whether its version is too old for this cluster, so that it is refused.
     #[serde(default, skip_serializing_if = "is_default")]
     pub needs_upgrade: bool,
     pub role: Role,

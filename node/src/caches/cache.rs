@@ -8,6 +8,7 @@ use attic_store::{CacheName, NixCacheInfo, PublicKey, SecretKey, TrustedKeys};
 use bytes::Bytes;
 use parking_lot::RwLock;
 
+use crate::api::FIRST_CACHE;
 use crate::caches::audience::PrivateCacheId;
 use crate::caches::path_locks::PathLocks;
 use crate::caches::quota::QuotaReservations;
@@ -114,6 +115,16 @@ impl Cache {
     /// Returns the name that the cache has in its cluster, by which members' rights refer to it.
     pub(crate) fn original_name(&self) -> &CacheName {
         self.settings.founded_as.as_ref().unwrap_or(&self.name)
+    }
+
+    /// Whether installed machines use the cache without being told to. That ends when this node leaves the cache's
+    /// cluster, except for the cache that is called `main` here.
+    pub(crate) fn is_team_cache(&self) -> bool {
+        let settings = &self.settings;
+        let is_main = self.name.as_str() == FIRST_CACHE;
+        let is_detached = settings.shared_as.is_none() && settings.left.is_some();
+        let is_marked = settings.team.unwrap_or(is_main) && (is_main || !is_detached);
+        is_marked && settings.public && !settings.tenant
     }
 
     /// Returns the cache's identity for privacy decisions, under its cluster-wide name, or `None` if it is public.

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use attic_p2p::directory::TeamMark;
 use attic_p2p::record::CacheConfig;
 use attic_store::PublicKey;
 
@@ -12,7 +13,7 @@ use crate::caches::error::CacheError;
 use crate::caches::settings::{CacheSettings, KEYS_MAX, KeyRetirement};
 
 impl CacheSettings {
-    pub(super) fn patched(mut self, patch: &CachePatch) -> Result<Self, CacheError> {
+    pub(crate) fn patched(mut self, patch: &CachePatch) -> Result<Self, CacheError> {
         self.public = patch.public.unwrap_or(self.public);
         self.priority = patch.priority.unwrap_or(self.priority);
         if let Some(store_dir) = &patch.store_dir {
@@ -25,6 +26,12 @@ impl CacheSettings {
             self.upstream_key_names = check_key_count(names)?.to_vec();
         }
         self.cache_everything = patch.cache_everything.unwrap_or(self.cache_everything);
+        if patch.has_skip_list() {
+            self.follows_skip_list = Some(false);
+        }
+        if patch.cache_everything.is_some() {
+            self.follows_cache_everything = Some(false);
+        }
         if let Some(keys) = &patch.require_signed_by {
             self.require_signed_by = parse_keys(keys)?;
         }
@@ -35,6 +42,7 @@ impl CacheSettings {
         }
         self.keep_references = patch.keep_references.unwrap_or(self.keep_references);
         self.tenant = patch.tenant.unwrap_or(self.tenant);
+        self.team = patch.team.or(self.team);
         if let Some(quota) = patch.quota {
             self.quota = (quota > 0).then_some(quota);
         }
@@ -57,7 +65,20 @@ impl CacheSettings {
         self.store_dir = config.store_dir.clone();
         self.retention_period = Some(config.retention.unwrap_or(0));
         self.keep_references = config.keep_references;
-        // Older releases omit the next two fields from a configuration. The local values then stay.
+        // A configuration may omit the next four fields. The local values then stay.
+        if let Some(skipped) = &config.skipped
+            && !self.has_own_skip_list()
+        {
+            self.skip_signed_by = skipped.keys.clone();
+            self.upstream_key_names = skipped.names.clone();
+            self.follows_skip_list = Some(true);
+        }
+        if let Some(flag) = config.cache_everything
+            && !self.has_own_cache_everything()
+        {
+            self.cache_everything = flag.is_set;
+            self.follows_cache_everything = Some(true);
+        }
         if let Some(required) = &config.required {
             self.require_signed_by = required.keys.clone();
         }
@@ -75,9 +96,49 @@ impl CacheSettings {
         };
         self.retiring = self.old_public_keys.iter().filter_map(retiring).collect();
     }
+
+    /// Only the cluster's mark makes a shared cache a team cache. One that was marked here stays closed to visitors.
+    pub(crate) fn copy_team_mark(&mut self, mark: Option<TeamMark>) {
+        let was_marked = self.team.map(|_| false);
+        self.team = mark.map(|mark| mark.is_set).or(was_marked);
+    }
+
+    /// Copies into `config` what a push skips, as far as `patch` has changed it.
+    pub(crate) fn copy_skipping_to(&self, config: &mut CacheConfig, patch: &CachePatch) {
+        if patch.has_skip_list() {
+            config.skip_signed_by(self.skip_signed_by.clone(), self.upstream_key_names.clone());
+        }
+        if patch.cache_everything.is_some() {
+            config.set_cache_everything(self.cache_everything);
+        }
+    }
+
+    /// Lets each setting of `patch` follow the cluster again, if it now has the value that an owner has set in `config`.
+    pub(super) fn follow_where_equal(&mut self, config: &CacheConfig, patch: &CachePatch) {
+        let has_same_list = config.skipped.as_ref().is_some_and(|skipped| {
+            skipped.keys == self.skip_signed_by && skipped.names == self.upstream_key_names
+        });
+        if patch.has_skip_list() && has_same_list {
+            self.follows_skip_list = Some(true);
+        }
+        if let Some(flag) = config.cache_everything
+            && patch.cache_everything == Some(flag.is_set)
+        {
+            self.follows_cache_everything = Some(true);
+        }
+    }
 }
 
 impl CachePatch {
+    fn has_skip_list(&self) -> bool {
+        self.skip_signed_by.is_some() || self.upstream_key_names.is_some()
+    }
+
+    /// Whether it changes what a push skips. An owner does that for the cluster, and any other member for itself.
+    pub(crate) fn changes_skipping(&self) -> bool {
+        self.has_skip_list() || self.cache_everything.is_some()
+    }
+
     /// Whether the patch changes a setting that all members share, and not only settings of this node.
     pub(crate) fn is_for_all_members(&self) -> bool {
         self.priority.is_some()
@@ -127,6 +188,11 @@ impl Cache {
             retiring_keys: retiring.collect(),
             keep_references: settings.keep_references,
             tenant: settings.tenant,
+            team: self.is_team_cache(),
+            was_team: settings.team.is_some() && !self.is_team_cache(),
+            own_skip_list: settings.shared_as.is_some() && settings.has_own_skip_list(),
+            own_cache_everything: settings.shared_as.is_some()
+                && settings.has_own_cache_everything(),
             quota: settings.quota,
         }
     }

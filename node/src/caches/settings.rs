@@ -26,6 +26,10 @@ pub(crate) struct CacheSettings {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) upstream_key_names: Vec<String>,
     pub(crate) cache_everything: bool,
+    /// Whether the two lists of keys to skip follow the cluster. If it is `None`, they do while they have their defaults.
+    pub(crate) follows_skip_list: Option<bool>,
+    /// The same for `cache_everything`.
+    pub(crate) follows_cache_everything: Option<bool>,
     /// If this is not empty, a pushed path needs a signature by one of these keys.
     pub(crate) require_signed_by: Vec<PublicKey>,
     /// The previous keys that are still valid, newest last.
@@ -48,6 +52,8 @@ pub(crate) struct CacheSettings {
     /// Whether the cache is a tenant's. Only written if true, since older releases refuse the field.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) tenant: bool,
+    /// Whether it is marked as a team cache. Once this is not `None`, visitors need a token.
+    pub(crate) team: Option<bool>,
     /// Bytes of NAR that the cache may have on this node.
     pub(crate) quota: Option<u64>,
     /// When this node first saw the retention period. Expiry waits until members had time to report their reads.
@@ -126,6 +132,8 @@ impl Default for CacheSettings {
             skip_signed_by: vec![NIXOS_KEY.parse().expect("a well-formed key")],
             upstream_key_names: Vec::new(),
             cache_everything: false,
+            follows_skip_list: None,
+            follows_cache_everything: None,
             require_signed_by: Vec::new(),
             old_public_keys: Vec::new(),
             public_key: None,
@@ -135,6 +143,7 @@ impl Default for CacheSettings {
             retention_period: None,
             keep_references: true,
             tenant: false,
+            team: None,
             quota: None,
             period_seen: None,
             retiring: Vec::new(),
@@ -154,6 +163,19 @@ impl CacheSettings {
     pub(crate) fn expired_keys(&self, now: u64) -> Vec<PublicKey> {
         let due = self.retiring.iter().filter(|old| old.until <= now);
         due.map(|old| old.key.clone()).collect()
+    }
+
+    /// Whether this node has its own lists of keys to skip, which the cluster's do not replace.
+    pub(crate) fn has_own_skip_list(&self) -> bool {
+        let is_default = self.skip_signed_by == Self::default().skip_signed_by
+            && self.upstream_key_names.is_empty();
+        !self.follows_skip_list.unwrap_or(is_default)
+    }
+
+    pub(crate) fn has_own_cache_everything(&self) -> bool {
+        !self
+            .follows_cache_everything
+            .unwrap_or(!self.cache_everything)
     }
 
     /// Makes the cache local when the node leaves `cluster`.

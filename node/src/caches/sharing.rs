@@ -4,8 +4,10 @@
 use std::sync::Arc;
 
 use attic_p2p::ids::{CacheId, ClusterId};
+use attic_p2p::record::CacheConfig;
 use attic_store::{CacheName, PublicKey, SecretKey};
 
+use crate::api::CachePatch;
 use crate::caches::cache::successor;
 use crate::caches::settings::{CacheSettings, KEYS_MAX, SeenRetentionPeriod};
 use crate::caches::{CacheError, CacheRegistry, ChangeResult, SharedCache};
@@ -139,7 +141,22 @@ impl CacheRegistry {
         settings.shared_as = Some(id);
         settings.founded_as = None;
         settings.left = None;
+        // The cluster gets these settings with the cache.
+        settings.follows_skip_list = Some(true);
+        settings.follows_cache_everything = Some(true);
         Ok(SharedCache::from_cache(&self.save(&old, settings)?).expect("the id was just set"))
+    }
+
+    /// After `patch` was applied, lets its settings follow the cluster where they equal those of `config`.
+    pub(crate) fn follow_where_equal(
+        &self,
+        name: &CacheName,
+        config: &CacheConfig,
+        patch: &CachePatch,
+    ) -> ChangeResult {
+        let (_writer, old, mut settings) = self.begin_edit(name)?;
+        settings.follow_where_equal(config, patch);
+        self.save(&old, settings)
     }
 
     /// Makes a cache that this node owns in `cluster` local, retaining the key.

@@ -10,6 +10,7 @@ use attic_p2p::copies::{CacheMembers, LocalNodeState};
 use attic_p2p::fetch::SourceTier;
 use attic_p2p::ids::{CacheId, NodeId};
 use attic_p2p::network::NetworkHandle;
+use attic_p2p::record::MemberAbilities;
 use parking_lot::Mutex;
 
 use crate::bucket::SharedBucket;
@@ -92,7 +93,12 @@ impl ClusterContext {
         let is_connected = self.is_connected(&node);
         let directory = self.view.directory();
         match directory.presence(node) {
-            Some(presence) => presence.is_outdated(),
+            Some(presence) => {
+                let guards_team_caches = presence
+                    .abilities
+                    .contains(MemberAbilities::GUARDS_TEAM_CACHES);
+                presence.is_outdated() || (directory.has_team_marks() && !guards_team_caches)
+            }
             // The first releases wrote no heartbeats. A newcomer has none yet, and those of a forked log are ignored.
             None => !is_connected && !directory.has_forked(node),
         }

@@ -62,12 +62,12 @@ impl Services {
         cache.settings.public || self.rights(caller, cache.name.as_str()).pull
     }
 
-    /// Whether a public cache needs a token over https and through proxies. Nobody has asked for the first cache to be
-    /// public, so it is open there only if the configuration says so.
+    /// Whether a public cache needs a token over https and through proxies. The first cache and team caches are for
+    /// members, so they are open there only if the configuration says so.
     pub(crate) fn is_closed_to_outside(&self, cache: &Cache) -> bool {
         let mut tables = self.local.config.caches.iter();
         cache.settings.public
-            && is_first_cache(cache.original_name())
+            && (cache.settings.team.is_some() || is_first_cache(cache.original_name()))
             && !tables.any(|table| table.name == cache.name && table.public == Some(true))
     }
 

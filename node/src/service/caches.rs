@@ -12,3 +12,4 @@ pub(crate) mod pushed_by;
 pub(crate) mod pushers;
 pub(crate) mod recent_pushes;
 pub(crate) mod remove;
+pub(crate) mod team;

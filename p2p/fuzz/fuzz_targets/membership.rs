@@ -94,6 +94,7 @@ fn view() -> GateView {
         forgotten: Default::default(),
         tickets: Default::default(),
         outdated: Default::default(),
+        has_team_marks: false,
     }
 }
 

@@ -230,6 +230,7 @@ impl<L: LogStore> JobLogDropCheck<'_, L> {
             Record::Cache(_)
             | Record::Grant(_)
             | Record::Rights(_)
+            | Record::AdminNote(_)
             | Record::RevokedTokens(_)
             | Record::Sealed(_)
             | Record::Unknown { .. } => false,

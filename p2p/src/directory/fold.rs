@@ -346,6 +346,12 @@ impl Directory {
                 self.rights.insert(node, signed.rank(), signed, author);
                 self.changes.add(DirectoryChange::Member(node));
             }
+            Record::AdminNote(signed) => {
+                let subject = signed.check(&self.genesis)?.subject();
+                self.admin_notes
+                    .insert(subject, signed.rank(), signed, author);
+                self.report_note(subject);
+            }
             Record::Cache(signed) => {
                 let config = signed.verify_owner().ok()?;
                 self.charge_quota(author, seal)?;
@@ -678,6 +684,9 @@ impl Directory {
         for node in [self.members.remove_carriers(authors), rights].concat() {
             self.changes.add(DirectoryChange::Member(node));
         }
+        for subject in self.admin_notes.remove_carriers(authors) {
+            self.report_note(subject);
+        }
         for cache in self.caches.remove_carriers(authors) {
             self.changes.add(DirectoryChange::Cache(cache));
         }
@@ -799,6 +808,7 @@ fn is_valid_when_sealed(inside: &Record, cache: CacheId) -> bool {
         | Record::Durable(_)
         | Record::RevokedTokens(_)
         | Record::Rights(_)
+        | Record::AdminNote(_)
         | Record::Contact(_)
         | Record::Presence(_)
         | Record::Forget(_)

@@ -16,7 +16,7 @@ use crate::membership::revocation::{Revocation, RevocationSubject};
 use crate::membership::rights::MemberRights;
 use crate::membership::scopes::Scopes;
 use crate::membership::time::UnixTime;
-use crate::record::{CacheConfig, PathRecord, RequiredSigners, TenantOwnershipFlag};
+use crate::record::{CacheConfig, CacheFlag, PathRecord, RequiredSigners};
 use crate::signed::Signed;
 
 impl Directory {
@@ -215,6 +215,15 @@ impl Directory {
         (!unmerged.is_empty()).then_some(merged)
     }
 
+    /// Like [`Self::cache`], with the settings that an older release has left out of the newest configuration.
+    pub fn complete_config(&self, cache: CacheId) -> Option<CacheConfig> {
+        let mut config = self.cache(cache)?.clone();
+        for carried in self.configs(cache) {
+            config.merge_dated_settings(carried.value.value());
+        }
+        Some(config)
+    }
+
     /// The keys of which one must have signed a path before the cache takes it. An older release leaves them out when
     /// it changes the cache, so all configurations are searched for the latest change of them.
     pub fn required_keys(&self, cache: CacheId) -> Option<&RequiredSigners> {
@@ -224,7 +233,7 @@ impl Directory {
     }
 
     /// Whether a cache belongs to a tenant. It is searched for like the required keys.
-    pub fn tenant_mark(&self, cache: CacheId) -> Option<TenantOwnershipFlag> {
+    pub fn tenant_mark(&self, cache: CacheId) -> Option<CacheFlag> {
         self.configs(cache)
             .filter_map(|carried| carried.value.value().tenant)
             .max()

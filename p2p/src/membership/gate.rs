@@ -20,6 +20,7 @@
 //!
 //! **Outdated programs.** Programs before 0.9.0 are refused. Those from 0.3.0 on send the same messages as 0.9.0, so
 //! only their heartbeats tell them apart, and such a newcomer is admitted until its first heartbeat has arrived.
+//! A cluster with a team cache also refuses programs before 0.11.0, which would serve that cache to visitors.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -36,7 +37,7 @@ use crate::membership::certificate::{
 };
 use crate::membership::genesis::ClusterGenesis;
 use crate::membership::hello::{
-    AdmittedReply, Credential, Hello, HelloReply, JoinCredential, has_both_marks, has_first_mark,
+    AdmittedReply, Credential, Hello, HelloReply, JoinCredential, OldestRelease, has_marks,
     with_marks,
 };
 use crate::membership::invite::InviteKey;
@@ -75,6 +76,8 @@ pub struct GateView {
     pub tickets: BTreeMap<NodeId, NodeId>,
     /// The current members whose latest heartbeat is from a program before 0.9.0.
     pub outdated: BTreeSet<NodeId>,
+    /// Whether a cache is or was marked as a team cache.
+    pub has_team_marks: bool,
 }
 
 impl GateView {
@@ -365,19 +368,22 @@ impl<S: GateBackend> MemberGate<S> {
         MemberGate { state }
     }
 
-    /// Refuses the sender of a message of type `T` if it runs a program before 0.9.0.
+    /// Refuses the sender of a message of type `T` if its program is outdated.
     fn check_program<T: DeserializeOwned>(
         &self,
         remote: NodeId,
         message: &[u8],
     ) -> Result<(), AdmissionRefusal> {
-        // A member that was upgraded must get in to deliver its new heartbeat.
-        let is_supported = if self.state.view().outdated.contains(&remote) {
-            has_both_marks::<T>(message)
+        let view = self.state.view();
+        let oldest = if view.has_team_marks {
+            OldestRelease::V0_11
+        } else if view.outdated.contains(&remote) {
+            // A member that was upgraded must get in to deliver its new heartbeat.
+            OldestRelease::V0_10
         } else {
-            has_first_mark::<T>(message)
+            OldestRelease::V0_3
         };
-        if !is_supported {
+        if !has_marks::<T>(message, oldest) {
             return Err(AdmissionRefusal::Outdated);
         }
         Ok(())

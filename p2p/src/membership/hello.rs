@@ -147,14 +147,21 @@ pub(super) fn with_marks(mut message: Vec<u8>) -> Vec<u8> {
     message
 }
 
-/// Whether a message of type `T` has the mark that programs send since 0.3.0.
-pub(super) fn has_first_mark<T: for<'de> Deserialize<'de>>(bytes: &[u8]) -> bool {
-    decode::<(T, ProgramMark)>(bytes).is_ok_and(|(_, mark)| mark == MARKS[0])
+/// The oldest release that a node admits. Each appends one mark more than the one before.
+#[derive(Clone, Copy)]
+pub(super) enum OldestRelease {
+    V0_3 = 1,
+    V0_10 = 2,
+    V0_11 = 3,
 }
 
-/// Whether a message of type `T` has both marks, as it does since 0.10.0.
-pub(super) fn has_both_marks<T: for<'de> Deserialize<'de>>(bytes: &[u8]) -> bool {
-    decode::<(T, [ProgramMark; 2])>(bytes).is_ok_and(|(_, marks)| marks == MARKS)
+/// Whether a message of type `T` is from `release` or a later one.
+pub(super) fn has_marks<T: for<'de> Deserialize<'de>>(
+    bytes: &[u8],
+    release: OldestRelease,
+) -> bool {
+    let marks = MARKS[..release as usize].as_flattened();
+    postcard::take_from_bytes::<(u8, T)>(bytes).is_ok_and(|(_, rest)| rest.starts_with(marks))
 }
 
 fn encode<T: Serialize>(message: &T) -> Vec<u8> {
@@ -177,8 +184,8 @@ fn decode<T: for<'de> Deserialize<'de>>(bytes: &[u8]) -> Result<T, AdmissionRefu
 
 type ProgramMark = [u8; 6];
 
-/// The bytes that [`with_marks`] appends. 0.9.0 requires the first mark, and ignores the second.
-const MARKS: [ProgramMark; 2] = [*b"jobs/1", *b"base/1"];
+/// The bytes that [`with_marks`] appends. A program ignores those that are newer than it.
+const MARKS: [ProgramMark; 3] = [*b"jobs/1", *b"base/1", *b"team/1"];
 
 /// The longest admission fits into one message. A signed statement adds 3 bytes of length and a 64-byte signature.
 const _: () = {
@@ -187,7 +194,7 @@ const _: () = {
     }
     let certificates = 2 * signed(Certificate::LEN_MAX);
     let revocations = AdmittedReply::REVOCATIONS_MAX * signed(Revocation::LEN_MAX);
-    let framing = 8 + size_of::<[ProgramMark; 2]>();
+    let framing = 8 + size_of_val(&MARKS);
     assert!(framing + certificates + revocations <= GATE_MESSAGE_LEN_MAX);
 };
 

@@ -65,7 +65,9 @@ pub enum AdmissionRefusal {
     #[error("membership message is malformed")]
     Malformed,
     /// The peer's program is no longer supported. Such a program cannot decode this, so it is never sent.
-    #[error("its version is older than 0.9.0: upgrade that node")]
+    #[error(
+        "its version is older than 0.9.0, or than 0.11.0 in a cluster with team caches: upgrade that node"
+    )]
     Outdated,
     /// Sent only through a public URL, which programs before 0.10.0 do not dial.
     #[error(

@@ -65,13 +65,18 @@ pub struct CacheConfig {
     /// `None` if the cache was never marked, or an older version wrote this configuration and so dropped the mark. The
     /// value in force is [`Directory::tenant_mark`](crate::directory::Directory::tenant_mark).
     #[serde(deserialize_with = "default_if_absent")]
-    pub tenant: Option<TenantOwnershipFlag>,
+    pub tenant: Option<CacheFlag>,
+    /// This and the next field hold for the members that have set nothing themselves. They are `None` like `required`.
+    #[serde(deserialize_with = "default_if_absent")]
+    pub skipped: Option<SkippedSigners>,
+    #[serde(deserialize_with = "default_if_absent")]
+    pub cache_everything: Option<CacheFlag>,
 }
 
-/// Marks whether a cache belongs to a tenant. The greatest value in the derived order counts: the latest change, and of
-/// two concurrent ones, the one that sets the mark.
+/// A setting that is on or off. The greatest value in the derived order counts: the latest change, and of two
+/// concurrent ones, the one that sets it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct TenantOwnershipFlag {
+pub struct CacheFlag {
     /// The version of the configuration that set or lifted it.
     pub since: u64,
     /// False if it was lifted.
@@ -95,6 +100,23 @@ impl RequiredSigners {
     }
 }
 
+/// The signers whose paths a push leaves out.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SkippedSigners {
+    /// The version of the configuration that set them.
+    pub since: u64,
+    pub keys: Vec<PublicKey>,
+    /// The keys that are known only by name.
+    pub names: Vec<String>,
+}
+
+impl SkippedSigners {
+    /// The highest rank counts.
+    pub(crate) fn rank(&self) -> (u64, Vec<u8>) {
+        (self.since, postcard::to_vec(self).expect("plain data"))
+    }
+}
+
 /// Leaves out the trailing fields that have their default. Postcard encodes the nested tuples as one flat sequence.
 impl Serialize for CacheConfig {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
@@ -102,6 +124,10 @@ impl Serialize for CacheConfig {
         let settings = (self.priority, self.public, &self.store_dir, self.retention);
         let first = (identity, settings, self.destroyed);
         let later = (self.keep_references, &self.history, &self.required);
+        if self.skipped.is_some() || self.cache_everything.is_some() {
+            let skipping = (&self.skipped, self.cache_everything);
+            return (first, later, self.tenant, skipping).serialize(to);
+        }
         if self.tenant.is_some() {
             return (first, later, self.tenant).serialize(to);
         }
@@ -136,6 +162,8 @@ impl CacheConfig {
             history: Vec::new(),
             required: None,
             tenant: None,
+            skipped: None,
+            cache_everything: None,
         }
     }
 
@@ -153,7 +181,19 @@ impl CacheConfig {
     /// From this version on, the cache is a tenant's, or no longer.
     pub fn set_tenant_mark(&mut self, is_set: bool) {
         let since = self.version;
-        self.tenant = Some(TenantOwnershipFlag { since, is_set });
+        self.tenant = Some(CacheFlag { since, is_set });
+    }
+
+    /// From this version on, pushes leave out the paths that these keys have signed.
+    pub fn skip_signed_by(&mut self, keys: Vec<PublicKey>, names: Vec<String>) {
+        let since = self.version;
+        self.skipped = Some(SkippedSigners { since, keys, names });
+    }
+
+    /// From this version on, pushes leave out no path for its signatures, or do so again.
+    pub fn set_cache_everything(&mut self, is_set: bool) {
+        let since = self.version;
+        self.cache_everything = Some(CacheFlag { since, is_set });
     }
 
     /// Whether the encoding is so long that members would refuse to read it.
@@ -228,6 +268,8 @@ mod tests {
             history: Vec::new(),
             required: None,
             tenant: None,
+            skipped: None,
+            cache_everything: None,
         };
         let encode = |keep_references| Signed::new(config(keep_references), &owner).encode();
         let [keeping, not_keeping] = [true, false].map(encode);

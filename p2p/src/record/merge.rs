@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use attic_store::PublicKey;
 
-use super::cache::{CacheConfig, RequiredSigners};
+use super::cache::{CacheConfig, RequiredSigners, SkippedSigners};
 use super::key_history::{KeyPeriod, KeyTag, key_tag};
 use crate::membership::time::UnixTime;
 
@@ -102,13 +102,20 @@ impl CacheConfig {
         self.public_keys.retain(|key| !has_ended(key));
     }
 
-    /// Merges `other`, whose version is not higher: its keys, earlier key expiries, and the cache's destruction.
-    /// The newest key becomes the signing key. For the `required` signers and the `tenant` flag, which both compare by
-    /// the version that set them, the later change wins.
-    pub fn merge(&mut self, other: &Self) {
+    /// Takes from `other` the later change of each setting that records when it was set. Older releases drop these.
+    pub(crate) fn merge_dated_settings(&mut self, other: &Self) {
         let required = self.required.iter().chain(&other.required).cloned();
         self.required = required.max_by_key(RequiredSigners::rank);
+        let skipped = self.skipped.iter().chain(&other.skipped).cloned();
+        self.skipped = skipped.max_by_key(SkippedSigners::rank);
         self.tenant = self.tenant.max(other.tenant);
+        self.cache_everything = self.cache_everything.max(other.cache_everything);
+    }
+
+    /// Merges `other`, whose version is not higher: its dated settings, its keys, earlier key expiries, and the cache's
+    /// destruction. The newest key becomes the signing key.
+    pub fn merge(&mut self, other: &Self) {
+        self.merge_dated_settings(other);
         // A configuration from an older program has no history, so its keys cannot be merged.
         if !self.has_history() || !other.has_history() {
             return;

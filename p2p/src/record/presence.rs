@@ -77,7 +77,7 @@ impl MemberPresence {
 ///
 /// **Shape**: one bit for each ability, never reused. Unknown bits are ignored.
 ///
-/// A new ability gets a constant of its own, from bit 12 on. A node sets it in
+/// A new ability gets a constant of its own, from bit 13 on. A node sets it in
 /// `node/src/cluster/replica/member_records.rs`, and others read it with `has_ability`. Do not add it to
 /// [`Self::CURRENT`]: a member that lacks one of those bits counts as older than 0.9.0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -95,6 +95,9 @@ impl MemberAbilities {
 
     /// It [marks](super::RemovalMarks) its removals, and brings needed paths back. Programs set this since 0.11.0.
     pub const RETURNS_PATHS: MemberAbilities = MemberAbilities(1 << 11);
+
+    /// It keeps visitors from team caches. Programs set this since 0.11.0.
+    pub const GUARDS_TEAM_CACHES: MemberAbilities = MemberAbilities(1 << 12);
 
     pub fn with(self, more: Self) -> Self {
         Self(self.0 | more.0)

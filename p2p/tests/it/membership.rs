@@ -124,6 +124,7 @@ impl SharedNode {
             forgotten: Default::default(),
             tickets: Default::default(),
             outdated: Default::default(),
+            has_team_marks: false,
         };
         SharedNode(Arc::new(Mutex::new(NodeState {
             now: NOW,
@@ -843,6 +844,16 @@ fn a_peer_is_refused_if_its_marks_or_its_heartbeat_show_an_outdated_program() {
         let expected = (!is_admitted).then_some(AdmissionRefusal::Outdated);
         assert_eq!(member.lock().refusals.pop(), expected, "{row}");
     }
+}
+
+#[test]
+fn a_cluster_with_a_team_cache_admits_no_program_before_0_11() {
+    let member = SharedNode::member(MEMBER);
+    member.lock().view.has_team_marks = true;
+    let hello = hello_with_certificate(by_cluster(certificate_subject(NEWCOMER), NOW)).encode();
+    let of_0_10 = [&hello[..], b"jobs/1base/1"].concat();
+    assert!(!gate_response(&member, node(NEWCOMER), &of_0_10).admit);
+    assert_eq!(handshake(&SharedNode::member(NEWCOMER), &member), Ok(()));
 }
 
 #[test]

@@ -53,6 +53,7 @@ impl HostGate {
             forgotten: Default::default(),
             tickets: Default::default(),
             outdated: Default::default(),
+            has_team_marks: false,
         };
         let data = Arc::new(GateStorage {
             now: AtomicU64::new(0),

@@ -36,6 +36,7 @@ impl AdversaryGateState {
             forgotten: Default::default(),
             tickets: Default::default(),
             outdated: Default::default(),
+            has_team_marks: false,
         };
         AdversaryGateState(watch::Sender::new(Arc::new(view)))
     }

@@ -21,7 +21,9 @@ pub(super) async fn print(service: &Context, setup: &MachineSetup) -> Result<()>
     let mut lines: Vec<String> = caches.iter().map(fetch_line).collect();
     lines.push(match NewCachePolicy::saved_answer() {
         Some(true) => "also uses the public caches that the cluster gains".to_owned(),
-        Some(false) | None => "uses no new caches by itself (--follow-new-caches)".to_owned(),
+        Some(false) | None => {
+            "uses no new caches by itself but team caches (--follow-new-caches)".to_owned()
+        }
     });
     lines.push(sharing_line(&client.sharing().await?.offer).to_owned());
     lines.push(match pushing::cache() {

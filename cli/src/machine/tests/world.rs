@@ -67,6 +67,7 @@ impl FakeMachine {
             public_keys: vec![self.new_key(&name)],
         };
         self.node.caches.push(NodeCache {
+            is_team_cache: name.as_str() == "main",
             name,
             substituter,
             is_public: true,

@@ -120,7 +120,12 @@ pub(crate) fn steps_for(change: &DirectoryChange) -> ApplySteps {
         DirectoryChange::Cache(cache) => {
             steps.extend(settings);
             steps.extend(grants);
-            steps.extend([ApplyStep::PrivateHistory, ApplyStep::Pins(*cache)]);
+            // A team cache changes which programs are admitted.
+            steps.extend([
+                ApplyStep::Members,
+                ApplyStep::PrivateHistory,
+                ApplyStep::Pins(*cache),
+            ]);
         }
         DirectoryChange::Everything => {
             steps.extend(settings);
@@ -221,6 +226,7 @@ mod tests {
                 DirectoryChange::Cache(cache),
                 &[
                     SyncLogs,
+                    Members,
                     ReaderKeys,
                     Caches,
                     SigningKeys,

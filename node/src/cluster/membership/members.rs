@@ -12,6 +12,7 @@ use attic_p2p::identity::Identity;
 use attic_p2p::ids::{ClusterId, NodeId};
 use attic_p2p::membership::Role;
 use attic_p2p::membership::address::NodeAddress;
+use attic_p2p::membership::admin_note::{AdminFact, AdminNote};
 use attic_p2p::membership::certificate::{
     CertIssuer, Certificate, CertificateSubject, DelegatedKeyUsage, Delegation,
 };
@@ -106,6 +107,7 @@ impl MembershipState {
                 forgotten: BTreeSet::new(),
                 tickets: BTreeMap::new(),
                 outdated: BTreeSet::new(),
+                has_team_marks: false,
             })),
             clones: Arc::new(CloneTracker::new(identity, files.clone())),
             files,
@@ -373,6 +375,7 @@ impl MembershipState {
                         .is_some_and(|presence| presence.is_outdated())
                 })
                 .collect();
+            view.has_team_marks = directory.has_team_marks();
             view.tickets = directory
                 .members()
                 .filter(|member| !view.departed.contains(&member.node))
@@ -387,6 +390,13 @@ impl MembershipState {
     ) -> Result<Signed<Revocation>, MemberAdminError> {
         let revocation = Revocation::new(self.cluster(), subject, now());
         Ok(Signed::new(revocation, &self.admin_key()?))
+    }
+
+    /// Signs a note, and returns the record that the caller must append to the log.
+    pub(crate) fn sign_note(&self, fact: AdminFact) -> Result<Record, MemberAdminError> {
+        let cluster = self.cluster();
+        let note = Signed::new(AdminNote { cluster, fact }, &self.admin_key()?);
+        Ok(Record::AdminNote(note))
     }
 
     /// Changes the invitations on disk and in memory, or not at all if `change` or the disk fails.

@@ -52,7 +52,9 @@ impl MemberRecords {
         let is_paused = self.context.local.nix_store.switch.is_paused();
         // A member that is paused or limits its uploads is a last resort as a relay, unless it is configured to be one.
         let is_limited = is_paused || config.upload_rate_max.is_some();
-        let of_program = MemberAbilities::CURRENT.with(MemberAbilities::RETURNS_PATHS);
+        let of_program = MemberAbilities::CURRENT
+            .with(MemberAbilities::RETURNS_PATHS)
+            .with(MemberAbilities::GUARDS_TEAM_CACHES);
         let abilities = match self.context.bucket {
             Some(_) => of_program.with(MemberAbilities::SHARES_BUCKET),
             None => of_program.with(MemberAbilities::NO_BUCKET),

@@ -88,7 +88,7 @@ function members(invitation) {
     return {
       Machine: withDetails(peer.name ?? "", h("code", { title: peer.node }, shortId(peer.node)), `version ${peer.version ?? "unknown"}`),
       State: h("div", {}, state, withDetails("", ...problems.map(({ title }) => `${title}.`), route(peer), seen,
-        peer.needs_upgrade ? "is refused, as its version is older than 0.9.0: upgrade it" : peer.reason), badges(peer)),
+        peer.needs_upgrade ? "is refused, as its version is older than 0.9.0, or than 0.11.0 in a cluster with team caches: upgrade it" : peer.reason), badges(peer)),
       Rights: withDetails(`${peer.admin ? "administrator" : peer.temporary ? "CI job" : peer.role}${peer.pending ? " (pending)" : ""}`,
         !peer.admin && `reads ${caches(peer.read)}`, !peer.admin && `writes ${caches(peer.write)}${peer.no_key ? " (no key)" : ""}`),
       Traffic: !peer.is_self && withDetails("", `${bytes(peer.sent_bytes)} sent`, `${bytes(peer.received_bytes)} received`),

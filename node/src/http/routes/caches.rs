@@ -19,6 +19,7 @@ use crate::http::ingest::has_body;
 use crate::http::request::{ApiResult, AppState, CreatedResult, parse_name};
 use crate::http::state::HttpServer;
 use crate::service::caches::manage::{self, change_caveats, replace_key, tenant_mark_refusal};
+use crate::service::caches::team;
 use crate::sys::task::blocking;
 
 pub(super) async fn caches(server: AppState, caller: Extension<Caller>) -> Json<Vec<CacheView>> {
@@ -50,7 +51,11 @@ pub(super) async fn create_cache(
     let services = Arc::clone(&server.services);
     let view =
         blocking(move || manage::create_cache(&services, &caller, &name, settings, secret)).await?;
-    let reply = changed(&server, view, "they do not have the cache").await;
+    let mut reply = changed(&server, view, "they do not have the cache").await;
+    if reply.reply.team {
+        let trust = team::caveats(&server.services, &reply.reply);
+        reply.caveats.extend(trust);
+    }
     Ok((StatusCode::CREATED, reply))
 }
 
@@ -89,21 +94,20 @@ pub(super) async fn patch_cache(
         return Err(tenant_mark_refusal());
     }
     let name = parse_name(&name)?;
-    let is_for_all = patch.is_for_all_members() || patch.shared.is_some();
     let services = Arc::clone(&server.services);
-    let patched = blocking(move || manage::patch_cache(&services, &name, &patch));
+    let applied = patch.clone();
+    let patched = blocking(move || manage::patch_cache(&services, &name, &applied));
     let reply = patched.await?.view();
-    let effect = "the change does not apply for them";
-    let caveats = change_caveats(&server.services, reply.shared && is_for_all, effect).await;
+    let caveats = manage::patch_caveats(&server.services, &reply, &patch).await;
     Ok(Json(WithCaveats { reply, caveats }))
 }
 
-/// Refuses settings that the caller's token may not change. Only the admin may change quota and sharing.
+/// Refuses settings that the caller's token may not change. Only the admin may change quota, sharing and the team mark.
 fn check_settings(rights: &Rights, caller: &Caller, patch: &CachePatch) -> Result<(), Failure> {
     if *caller == Caller::Admin {
         return Ok(());
     }
-    if patch.quota.is_some() || patch.shared.is_some() {
+    if patch.quota.is_some() || patch.shared.is_some() || patch.team.is_some() {
         return Err(Failure::new(ErrorKind::Forbidden, ONLY_ADMIN));
     }
     let retention_part = CachePatch {

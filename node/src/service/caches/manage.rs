@@ -13,10 +13,12 @@ use crate::api::failure::Failure;
 use crate::api::{CachePatch, CacheView, ErrorKind, KeyRetire};
 use crate::auth::Caller;
 use crate::caches::announce::ClusterPublishing;
+use crate::caches::settings::CacheSettings;
 use crate::caches::{Cache, CacheError, SharedCache, generate_key, patched_settings};
 use crate::cluster::context::ClusterContext;
 use crate::jobs::keys::retire::retire_keys;
 use crate::service::Services;
+use crate::service::caches::team;
 use crate::service::cluster::Cluster;
 use crate::service::errors::add_admin_hint;
 use crate::sys::clock::unix_now;
@@ -35,7 +37,8 @@ pub(crate) fn create_cache(
     mut settings: CachePatch,
     secret: Option<SecretKey>,
 ) -> Result<CacheView, Failure> {
-    settings.public.get_or_insert(false);
+    settings.team.take_if(|is_set| !*is_set);
+    settings.public.get_or_insert(settings.team.is_some());
     if !caller.may_create_any_name() {
         if settings.tenant == Some(false) {
             return Err(tenant_mark_refusal());
@@ -54,6 +57,10 @@ pub(crate) fn create_cache(
             unshared_because.is_none().then_some(cluster)
         }
     };
+    if settings.team.is_some() {
+        let planned = CacheSettings::default().patched(&settings)?;
+        team::check(services, &planned, cluster.is_some())?;
+    }
     let mut cache = services.local.caches.create(name, &settings, secret)?;
     if let Some(cluster) = cluster {
         cache = share(services, &cluster, &cache)?;
@@ -75,6 +82,25 @@ pub(crate) async fn change_caveats(
         Some(cluster) if is_for_all && cluster.is_log_undelivered().await => vec![unheard(effect)],
         Some(_) | None => Vec::new(),
     }
+}
+
+/// The caveats of `patch`, which has just made the cache what `view` shows.
+pub(crate) async fn patch_caveats(
+    services: &Services,
+    view: &CacheView,
+    patch: &CachePatch,
+) -> Vec<Caveat> {
+    let is_own = view.own_skip_list || view.own_cache_everything;
+    let is_for_all = patch.is_for_all_members()
+        || patch.shared.is_some()
+        || patch.team.is_some()
+        || (patch.changes_skipping() && !is_own);
+    let effect = "the change does not apply for them";
+    let mut caveats = change_caveats(services, view.shared && is_for_all, effect).await;
+    if view.team && (patch.team.is_some() || patch.shared.is_some()) {
+        caveats.extend(team::caveats(services, view));
+    }
+    caveats
 }
 
 pub(crate) fn tenant_mark_refusal() -> Failure {
@@ -107,24 +133,53 @@ pub(crate) fn patch_cache(
 ) -> Result<Arc<Cache>, Failure> {
     let local = &services.local;
     let current = find_cache(services, name)?;
-    let is_for_all = patch.is_for_all_members();
-    // Ownership is needed for cluster-wide settings, visibility and sharing. All other settings are local to this node.
-    let cluster = if !is_for_all && patch.public.is_none() && patch.shared.is_none() {
-        None
-    } else {
-        require_ownership(services, &current)?
+    let will_be_shared = current.settings.shared_as.is_some() || patch.shared == Some(true);
+    // Sharing passes the mark on.
+    if patch.team.is_some() || (patch.shared == Some(true) && current.settings.team == Some(true)) {
+        let planned = patched_settings(&current, patch, &local.store)?;
+        team::check(services, &planned, will_be_shared)?;
+    }
+    // A mark that changes nothing is not recorded, since any mark closes the cache to visitors.
+    let is_marked = current.settings.team.unwrap_or(current.is_team_cache());
+    let patch = &CachePatch {
+        team: patch.team.filter(|is_set| *is_set != is_marked),
+        ..patch.clone()
     };
+    // Ownership is needed for cluster-wide settings, visibility and sharing. All other settings are local to this node.
+    let needs_ownership =
+        patch.is_for_all_members() || patch.public.is_some() || patch.shared.is_some();
+    let cluster = match require_ownership(services, &current) {
+        Err(_) if !needs_ownership => None,
+        owned => owned?,
+    };
+    let is_for_all = patch.is_for_all_members() || patch.changes_skipping();
     check_shared(&current, patch)?;
     let to_share = match (patch.shared, current.settings.shared_as) {
         (Some(true), None) => Some(cluster_to_share(services, name)?),
         (_, _) => None,
     };
-    let save = || local.caches.patch(name, patch, &local.store);
+    let shared = services.as_shared(&current);
+    if let (Some(is_set), Some((shared, cluster))) = (patch.team, &shared) {
+        team::mark(cluster, shared, is_set)?;
+    }
+    let save = || {
+        let saved = local.caches.patch(name, patch, &local.store)?;
+        let config = shared.as_ref().and_then(|(shared, cluster)| {
+            cluster.context.view.directory().complete_config(shared.id)
+        });
+        match config {
+            Some(config) if patch.changes_skipping() => {
+                local.caches.follow_where_equal(name, &config, patch)
+            }
+            _ => Ok(saved),
+        }
+    };
     let cache = match cluster {
         Some((id, cluster)) => {
             let settings = patched_settings(&current, patch, &local.store)?;
             let change = |config: &mut CacheConfig| {
                 settings.copy_to(config, local.config.gc.default_retention_period);
+                settings.copy_skipping_to(config, patch);
                 if patch.require_signed_by.is_some() {
                     config.require_signed_by(settings.require_signed_by.clone());
                 }

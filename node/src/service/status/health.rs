@@ -372,7 +372,7 @@ fn check_outdated_members(peers: &[PeerView]) -> Option<Problem> {
         .map(|peer| peer.name.clone().unwrap_or_else(|| peer.node.to_string()))
         .collect();
     let title = "Members that run a version before 0.9.0 are refused";
-    let hint = "Upgrade them to this node's version. Revoke those that are gone: on an administrator, run `sudo attic-node revoke NODE`.";
+    let hint = "With team caches, so are those before 0.11.0. Upgrade them to this node's version. Revoke those that are gone: on an administrator, run `sudo attic-node revoke NODE`.";
     (!names.is_empty()).then(|| Error.of(title, names.join(", "), hint))
 }
 

@@ -82,13 +82,9 @@ impl DirectoryApplier {
     fn apply_cache(&self, id: CacheId, name: &CacheName) -> Result<(), LogChangeError> {
         let is_changing = self.configs.is_changing(id);
         // The configuration is read after `is_changing`, so that it includes this node's last change.
-        let Some(mut config) = self.context.view.cache(id) else {
+        let Some(config) = self.context.view.directory().complete_config(id) else {
             return Ok(());
         };
-        // A change by an older release omits the keys that must have signed a pushed path, and the mark that a tenant
-        // owns the cache. Both are therefore looked up across all of the cache's configurations.
-        config.required = self.context.view.directory().required_keys(id).cloned();
-        config.tenant = self.context.view.directory().tenant_mark(id);
         let known = self.context.local.caches.find_shared(&id);
         let is_skipped = match &known {
             Some(cache) => is_changing || self.configs.leads(&config, is_rejoining(cache))?,
@@ -168,10 +164,12 @@ impl DirectoryApplier {
         let founded = &config.genesis.name;
         let fallbacks = fallback_names(founded, id);
         let is_own_change = !is_new && view.directory().last_config_authors(id).contains(&view.me);
+        let team_mark = view.directory().team_mark(id);
         let update = |here: &CacheName, settings: &mut CacheSettings| {
             // This node logs an unset retention period as its default value. Reading that back must leave it unset.
             let has_default_period = is_own_change && settings.retention_period.is_none();
             settings.copy_from(config);
+            settings.copy_team_mark(team_mark);
             settings.retention_period.take_if(|_| has_default_period);
             settings.founded_as = (here != founded).then(|| founded.clone());
         };
@@ -227,11 +225,17 @@ impl DirectoryApplier {
     fn reattach(&self, left: &Cache, config: &CacheConfig) -> Result<Arc<Cache>, LogChangeError> {
         let leads = self.configs.leads(config, /* is_rejoining */ true)?;
         let founded = &config.genesis.name;
+        let team_mark = self
+            .context
+            .view
+            .directory()
+            .team_mark(config.genesis.cache_id());
         let local = &self.context.local;
         let cache = local.caches.reshare(&left.name, |here, settings| {
             if !leads {
                 settings.copy_from(config);
             }
+            settings.copy_team_mark(team_mark);
             settings.founded_as = (here != founded).then(|| founded.clone());
         })?;
         tracing::info!(cache = %cache.name, "reattached a cache to the cluster");

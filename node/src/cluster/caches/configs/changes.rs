@@ -10,6 +10,7 @@
 
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::CacheId;
+use attic_p2p::membership::admin_note::AdminFact;
 use attic_p2p::membership::time::UnixTime;
 use attic_p2p::record::{CacheConfig, Record};
 use attic_p2p::signed::Signed;
@@ -22,6 +23,7 @@ use crate::cluster::caches::steps::CacheSelection;
 use crate::cluster::context::ClusterContext;
 use crate::cluster::files::ClusterFileError;
 use crate::cluster::log_writer::PendingCommit;
+use crate::cluster::membership::members::MemberAdminError;
 use crate::cluster::replica::change_error::LogChangeError;
 
 impl CacheConfigWriter {
@@ -138,6 +140,20 @@ impl CacheConfigWriter {
         }
         let signed = Signed::new(next, &Identity::from_seed(seed));
         Ok(log.append_for(&cache, vec![Record::Cache(signed)]))
+    }
+
+    /// Returns the record that makes a cache a team cache, or ends that.
+    pub(crate) fn sign_team_mark(
+        &self,
+        cache: CacheId,
+        is_set: bool,
+    ) -> Result<Record, MemberAdminError> {
+        let earlier = self.context.view.directory().team_mark(cache);
+        self.context.members.sign_note(AdminFact::TeamCache {
+            cache,
+            version: earlier.map_or(1, |mark| mark.version.saturating_add(1)),
+            is_set,
+        })
     }
 
     /// Updates `config` to match the local settings of `cache`. The first of `config.public_keys` is the current key.

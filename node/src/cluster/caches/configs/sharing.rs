@@ -10,6 +10,7 @@ use attic_p2p::record::{CacheConfig, CacheGenesis, Record};
 use attic_p2p::signed::Signed;
 use attic_store::CacheName;
 
+use crate::caches::settings::CacheSettings;
 use crate::caches::{Cache, CacheError, SharedCache};
 use crate::cluster::caches::configs::CacheConfigWriter;
 use crate::cluster::context::ClusterContext;
@@ -63,10 +64,18 @@ impl CacheConfigWriter {
     ) -> Result<PendingCommit, LogChangeError> {
         let signed = Signed::new(config.clone(), &Identity::from_seed(*seed));
         self.versions.lock().insert(cache.id, config.version);
-        let mut commit = self
-            .context
-            .log
-            .append_for(cache, vec![Record::Cache(signed)]);
+        let mut commit = PendingCommit::default();
+        // The mark goes first, so that no member has the cache without it. Only an administrator can sign it.
+        if let Some(is_set) = cache.settings.team
+            && let Ok(mark) = self.sign_team_mark(cache.id, is_set)
+        {
+            commit.add(self.context.log.append(vec![mark]));
+        }
+        commit.add(
+            self.context
+                .log
+                .append_for(cache, vec![Record::Cache(signed)]),
+        );
         self.grant_keys(cache, &config, seed)?;
         commit.add(self.announcer.announce_quarantines(cache)?);
         Ok(commit)
@@ -142,6 +151,18 @@ impl CacheConfigWriter {
         config.public = cache.settings.public;
         if !cache.settings.require_signed_by.is_empty() {
             config.require_signed_by(cache.settings.require_signed_by.clone());
+        }
+        let (settings, default) = (&cache.settings, CacheSettings::default());
+        if settings.skip_signed_by != default.skip_signed_by
+            || !settings.upstream_key_names.is_empty()
+        {
+            config.skip_signed_by(
+                settings.skip_signed_by.clone(),
+                settings.upstream_key_names.clone(),
+            );
+        }
+        if settings.cache_everything {
+            config.set_cache_everything(true);
         }
         self.copy_local_settings(cache, &mut config);
         config

@@ -1,0 +1,106 @@
+//! Answers queries from the administrators' [notes](crate::membership::admin_note).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use crate::directory::{Directory, DirectoryChange};
+use crate::ids::{CacheId, NodeId};
+use crate::membership::admin_note::{AdminFact, AdminNote, NoteSubject};
+use crate::membership::time::UnixTime;
+use crate::signed::Signed;
+
+/// The latest decision on whether a cache is a team cache.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TeamMark {
+    pub version: u32,
+    pub is_set: bool,
+}
+
+/// Whose a ticket is, and who has used it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct TicketHistory {
+    pub person: Option<String>,
+    /// When the ticket expires. This is known only if it names a person.
+    pub not_after: Option<UnixTime>,
+    pub nodes: BTreeSet<NodeId>,
+    pub is_used_by_jobs: bool,
+}
+
+impl Directory {
+    /// Returns `None` for a cache that was never marked.
+    pub fn team_mark(&self, cache: CacheId) -> Option<TeamMark> {
+        match self.admin_note(NoteSubject::TeamCache(cache))?.value().fact {
+            AdminFact::TeamCache {
+                version, is_set, ..
+            } => Some(TeamMark { version, is_set }),
+            _ => None,
+        }
+    }
+
+    /// Whether a cache of the cluster is or was marked as a team cache, so that members must keep visitors from it.
+    pub fn has_team_marks(&self) -> bool {
+        let mut subjects = self.admin_notes.subjects();
+        // These subjects sort first.
+        while let Some(NoteSubject::TeamCache(cache)) = subjects.next() {
+            if self.live_cache(*cache).is_some() {
+                return true;
+            }
+        }
+        false
+    }
+
+    /// The history of each ticket of which a note or a certificate speaks.
+    pub fn tickets(&self) -> BTreeMap<NodeId, TicketHistory> {
+        let notes = self.admin_notes.iter();
+        let noted = notes.map(|(_, _, carried)| carried.value.value().fact.clone());
+        let mut tickets = BTreeMap::<_, TicketHistory>::new();
+        for fact in noted.chain(self.open_ticket_uses()) {
+            match fact {
+                AdminFact::TicketFor {
+                    ticket,
+                    person,
+                    not_after,
+                } => {
+                    let history = tickets.entry(ticket).or_default();
+                    history.person = Some(person);
+                    history.not_after = Some(not_after);
+                }
+                AdminFact::UsedBy { ticket, node } => {
+                    tickets.entry(ticket).or_default().nodes.insert(node);
+                }
+                AdminFact::UsedByJobs { ticket } => {
+                    tickets.entry(ticket).or_default().is_used_by_jobs = true;
+                }
+                AdminFact::TeamCache { .. } => {}
+            }
+        }
+        tickets
+    }
+
+    /// The uses of open tickets that the certificates in the logs show. A node's heartbeat tells whether it is a job.
+    pub fn open_ticket_uses(&self) -> impl Iterator<Item = AdminFact> {
+        self.members.iter().filter_map(|(&node, _, carried)| {
+            let ticket = carried.value.value().open_ticket()?.key;
+            Some(if self.presence(node)?.is_temporary {
+                AdminFact::UsedByJobs { ticket }
+            } else {
+                AdminFact::UsedBy { ticket, node }
+            })
+        })
+    }
+
+    /// Whether a log has a note on the subject of this one.
+    pub fn has_note_like(&self, note: &AdminNote) -> bool {
+        self.admin_note(note.subject()).is_some()
+    }
+
+    pub(super) fn admin_note(&self, subject: NoteSubject) -> Option<&Signed<AdminNote>> {
+        Some(&self.admin_notes.of(&subject).next()?.value)
+    }
+
+    /// Notes about tickets are only read on request, so nothing has to react to them.
+    pub(super) fn report_note(&mut self, subject: NoteSubject) {
+        if let NoteSubject::TeamCache(cache) = subject {
+            self.changes.add(DirectoryChange::Cache(cache));
+        }
+    }
+}
