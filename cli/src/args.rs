@@ -618,7 +618,7 @@ pub(crate) struct QuarantineArgs {
     pub(crate) options: RemovalOptions,
 }
 
-#[derive(Args, Clone, Copy, Debug)]
+#[derive(Args, Clone, Copy, Debug, Default)]
 pub(crate) struct RemovalOptions {
     /// Also remove pinned paths, and do not ask on a terminal about those that other paths need
     #[arg(long)]

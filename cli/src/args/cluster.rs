@@ -116,6 +116,9 @@ pub(crate) struct S3GcArgs {
 
 #[derive(Args, Debug)]
 pub(crate) struct InviteArgs {
+    /// The person whose machines the ticket admits; all members can see the name
+    #[arg(long = "for", value_name = "NAME")]
+    pub(crate) person: Option<String>,
     /// Role of the new node; only matters with a shared bucket
     #[arg(long, value_enum, default_value = "member")]
     pub(crate) role: InviteRole,
@@ -165,7 +168,7 @@ impl From<InviteRole> for Role {
 
 #[derive(Args, Debug)]
 pub(crate) struct JoinArgs {
-    /// The ticket that `invite` printed, or a file with it; `-` reads it from standard input
+    /// The ticket that `invite` printed, or a file with it; `-` asks for it, or reads standard input
     ///
     /// Quotation marks, line breaks and surrounding words are ignored.
     #[arg(required = true)]
@@ -198,7 +201,16 @@ pub(crate) struct LeaveArgs {
 pub(crate) struct RevokeArgs {
     /// Id or name of the member, as shown by `peers`; an id prefix of at least 12 characters also
     /// works
-    pub(crate) peer: String,
+    #[arg(required_unless_present = "person")]
+    pub(crate) peer: Option<String>,
+    /// Revoke all machines and tickets of this person from `invite --for`, and all tokens with this subject
+    #[arg(long = "for", value_name = "NAME", conflicts_with = "peer")]
+    pub(crate) person: Option<String>,
+    /// Also quarantine what it has pushed, and then replace the signing keys that it had
+    ///
+    /// Shows the steps and asks. After an interruption, run it again.
+    #[arg(long, conflicts_with = "json")]
+    pub(crate) stolen: bool,
     #[command(flatten)]
     pub(crate) confirm: ConfirmArgs,
     #[command(flatten)]

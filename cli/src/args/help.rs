@@ -107,8 +107,8 @@ const GROUPS: &[(&str, &[HelpEntry])] = &[
     ]),
     ("Set up and check this machine", &[
         HelpEntry { subcommand: "install", page: "guides/install.md", examples: &[
-            "sudo attic-node install TICKET",
-            "sudo attic-node install TICKET --push main",
+            "sudo attic-node install -",
+            "sudo attic-node install - --push main",
             "sudo attic-node install --no-push",
         ] },
         HelpEntry { subcommand: "status", page: "operations/monitoring.md", examples: &[
@@ -208,7 +208,7 @@ const GROUPS: &[(&str, &[HelpEntry])] = &[
     ]),
     ("Manage the cluster", &[
         HelpEntry { subcommand: "invite", page: "operations/members.md", examples: &[
-            "sudo attic-node invite --write main",
+            "sudo attic-node invite --write main --for alice",
             "sudo attic-node invite --write main --uses 10",
             "sudo attic-node invite --write main --no-key",
         ] },
@@ -228,6 +228,8 @@ const GROUPS: &[(&str, &[HelpEntry])] = &[
         ] },
         HelpEntry { subcommand: "revoke", page: "operations/members.md", examples: &[
             "sudo attic-node revoke laptop",
+            "sudo attic-node revoke --for alice",
+            "sudo attic-node revoke laptop --stolen",
         ] },
         HelpEntry { subcommand: "leave", page: "operations/members.md", examples: &[
             "sudo attic-node leave",

@@ -16,7 +16,7 @@ use crate::path_filter::{FilterArgs, PackagesOnlyArgs};
 #[command(group(ArgGroup::new("filter").args(["size_max", "logs"]).multiple(true).requires("push")))]
 #[command(mut_arg("exclude", |arg| arg.help(EXCLUDE_HELP)))]
 pub(crate) struct InstallArgs {
-    /// A ticket from `invite`, or a file with it; `-` reads it from standard input
+    /// `-` asks for the ticket from `invite`, or reads standard input; also takes a file, or the ticket itself, which sudo logs
     pub(crate) ticket: Vec<String>,
     #[command(flatten)]
     pub(crate) share: ShareConsentArgs,

@@ -43,7 +43,7 @@ pub(super) async fn run(context: &Context, args: &LeaveArgs) -> Result<()> {
         ui.hint(if service::is_from_module() {
             "join again with `attic-node join TICKET`, or unset `services.attic-node.push` and rebuild"
         } else {
-            "join again with `sudo attic-node install TICKET`, or stop that with `sudo attic-node install --no-push`"
+            "join again with `sudo attic-node install -`, or stop that with `sudo attic-node install --no-push`"
         });
     }
     refresh(ui, &client, &[]).await

@@ -16,6 +16,7 @@ use crate::format::{bytes, count, date, suffix};
 use crate::input::members::{require_cluster, short_id};
 use crate::show::cluster::no_key_suffix;
 use crate::show::{own_builds, savings};
+use crate::ui::inline;
 use crate::ui::table::{self, Column};
 use crate::ui::terminal_size::{TerminalSize, shorten, width};
 
@@ -39,13 +40,7 @@ pub(super) async fn run(context: &Context, args: JsonArgs) -> Result<()> {
         // The range names the numeric columns, which are aligned to the right.
         ui.table(PIPED_HEADINGS, 4..10, members.into_iter().map(piped_row))?;
     }
-    if let Some(last) = left.iter().map(|peer| peer.since).max() {
-        ui.data(format_args!(
-            "{} left, most recently at {}; --json lists them",
-            count(left.len() as u64, "node"),
-            date(last)
-        ))?;
-    }
+    ui.lines(departure_lines(&left))?;
     // As in `status`, the CI jobs of other machines do not count.
     all.retain(|peer| peer.is_self || !peer.temporary);
     let mut team = team_lines(&all);
@@ -70,6 +65,29 @@ pub(super) async fn run(context: &Context, args: JsonArgs) -> Result<()> {
         team = team.iter().flat_map(|line| screen.wrap("", line)).collect();
     }
     ui.extra_lines(team)
+}
+
+/// Names the former members. CI jobs are only counted, as each leaves a node behind.
+fn departure_lines(left: &[&PeerView]) -> Vec<String> {
+    let (jobs, members): (Vec<&PeerView>, Vec<_>) = left.iter().partition(|peer| peer.temporary);
+    let mut lines = Vec::new();
+    for peer in members {
+        let name = peer.name.clone().unwrap_or_else(|| short_id(peer.node));
+        let owner = suffix(people_text(peer).map(|people| format!(", a machine of {people},")));
+        lines.push(format!("{name}{owner} left at {}", date(peer.since)));
+    }
+    if let Some(last) = jobs.iter().map(|peer| peer.since).max() {
+        let jobs = count(jobs.len() as u64, "CI job");
+        lines.push(format!(
+            "{jobs} left, most recently at {}; --json lists them",
+            date(last)
+        ));
+    }
+    lines
+}
+
+fn people_text(peer: &PeerView) -> Option<String> {
+    (!peer.people.is_empty()).then(|| inline(peer.people.join(", ")))
 }
 
 /// Summarises the health reports: problems, builds that only one member has, and the sum of what the cache has saved.
@@ -186,6 +204,13 @@ fn columns(screen: TerminalSize, peers: &[&PeerView]) -> Vec<Column> {
     if usable.len() < peers.len() {
         columns.push(Column::left("PEER", cells(|peer| short_id(peer.node))));
     }
+    if peers.iter().any(|peer| !peer.people.is_empty()) {
+        let people = cells(|peer| or_dash(people_text(peer)));
+        columns.push(Column::left(
+            "PERSON",
+            people.map(|people| shorten(&people, screen.columns / 5)),
+        ));
+    }
     let routes = cells(route_cell).map(|route| shorten(&route, screen.columns / 5));
     let states = cells(|peer| peer.state.as_str().to_owned());
     columns.push(Column::left("STATE", states));
@@ -252,7 +277,7 @@ fn note_cell(peer: &PeerView) -> String {
     if peer.quarantined {
         return FORKED_NOTE.to_owned();
     }
-    let mut notes = Vec::new();
+    let mut notes = Vec::from_iter(people_text(peer).map(|people| format!("belongs to {people}")));
     if peer.temporary {
         notes.push("CI job".to_owned());
     }

@@ -63,16 +63,14 @@ pub(super) async fn quarantine(context: &Context, args: &QuarantineArgs) -> Resu
     let removed = removal.run(context, &pushed.paths).await;
     list_doubtful(&context.ui, &args.cache, &of_member);
     if of_member.has_unread_journal {
-        let ui = &context.ui;
-        ui.warn("that member's journal in the bucket has not been read yet, and may have more of its pushes");
-        ui.hint("run this again once this node has `[s3]` and reaches the bucket");
+        context.ui.warn(UNREAD_JOURNAL);
+        context.ui.hint(READ_JOURNAL);
     }
     print_members(context, "did not answer", &pushed.silent).await?;
     print_members(context, "has records of recent pushes only", &pushed.cut).await?;
     removed?;
     if of_member.may_be_incomplete {
-        let message = "no other member was reached, and they may know of more of its pushes: run this again when one is back";
-        return Err(CliError::Incomplete(message.to_owned()));
+        return Err(CliError::Incomplete(NOBODY_REACHED.to_owned()));
     }
     let (nodes, advice) = match (pushed.silent.len(), pushed.cut.len()) {
         (0, 0) => return Ok(()),
@@ -98,6 +96,54 @@ async fn pushed_by_member(context: &Context, args: &QuarantineArgs) -> Result<Me
         return Err(CliError::Usage(message.to_owned()));
     }
     Ok(client.pushes_of(&args.cache, node, since).await?)
+}
+
+/// Quarantines the pushes of members, and lists the paths of doubtful origin. Returns how many it has removed, and
+/// how many are doubtful.
+///
+/// **Errors**: also if the members may have pushed more, or a pin has kept a path.
+pub(super) async fn quarantine_members(
+    context: &Context,
+    cache: &CacheName,
+    nodes: &[NodeId],
+) -> Result<(usize, usize)> {
+    let client = context.client()?;
+    let (mut removed, mut doubtful) = (0, 0);
+    for &node in nodes {
+        let pushes = client.pushes_of(cache, node, 0).await?;
+        let removal = PathRemoval {
+            cache,
+            paths: &[],
+            closure: false,
+            quarantine: true,
+            options: RemovalOptions::default(),
+        };
+        let hashes: Vec<_> = pushes.pushed.iter().map(|path| *path.hash()).collect();
+        if !hashes.is_empty() {
+            removal.run(context, &hashes).await.inspect_err(|_| {
+                let command = context.ui.command(format_args!(
+                    "quarantine {cache} --by-member {node} --force"
+                ));
+                context
+                    .ui
+                    .hint(format_args!("to remove pinned paths too: {command}"));
+            })?;
+        }
+        list_doubtful(&context.ui, cache, &pushes);
+        if pushes.has_unread_journal {
+            return Err(CliError::Incomplete(format!(
+                "{UNREAD_JOURNAL}: {READ_JOURNAL}"
+            )));
+        }
+        if pushes.may_be_incomplete {
+            return Err(CliError::Incomplete(NOBODY_REACHED.to_owned()));
+        }
+        removed += hashes.len();
+        doubtful += pushes.also_pushed_by_others.len()
+            + pushes.attributed_to_others.len()
+            + pushes.unknown_origin.len();
+    }
+    Ok((removed, doubtful))
 }
 
 /// Lists the paths of doubtful origin. A stolen member can forge its records, so the administrator must decide.
@@ -290,6 +336,10 @@ impl PathRemoval<'_> {
     }
 }
 
+const UNREAD_JOURNAL: &str =
+    "that member's journal in the bucket has not been read yet, and may have more of its pushes";
+const READ_JOURNAL: &str = "run this again once this node has `[s3]` and reaches the bucket";
+const NOBODY_REACHED: &str = "no other member was reached, and they may know of more of its pushes: run this again when one is back";
 const NO_INPUTS_KNOWN: &str = "A cache cannot know which of its paths were built from these without keeping a \
     reference, as by static linking. Those stay: `nix-store --query --referrers-closure` of the derivation lists candidates on a \
     machine that has built them.";

@@ -1,7 +1,7 @@
 //! `ticket list | revoke`: lists and withdraws tickets.
 
 use attic_node_core::api::NodeId;
-use attic_node_core::api::tickets::{TicketRevoke, TicketView, ticket_id};
+use attic_node_core::api::tickets::{TicketRevoke, TicketView, UnawareMember, ticket_id};
 
 use crate::args::cluster::{TicketCommand, TicketRevokeArgs};
 use crate::client::Client;
@@ -11,6 +11,7 @@ use crate::format::date;
 use crate::input::ticket;
 use crate::show;
 use crate::show::cluster::no_key_suffix;
+use crate::ui::{Ui, inline};
 
 pub(super) async fn run(context: &Context, subcommand: TicketCommand) -> Result<()> {
     let client = context.client()?;
@@ -30,11 +31,13 @@ async fn list(context: &Context, client: &Client, json: bool) -> Result<()> {
         context.ui.note(message);
         return Ok(());
     }
-    let head = ["ID", "ADMITS", "ROLE", "READS", "WRITES", "EXPIRES"];
+    let head = [
+        "ID", "ADMITS", "ROLE", "READS", "WRITES", "EXPIRES", "FOR", "USED BY",
+    ];
     context.ui.table(head, 0..0, tickets.iter().map(row))
 }
 
-fn row(ticket: &TicketView) -> [String; 6] {
+fn row(ticket: &TicketView) -> [String; 8] {
     let patterns = |all: &[String]| {
         if all.is_empty() {
             "-".to_owned()
@@ -44,6 +47,7 @@ fn row(ticket: &TicketView) -> [String; 6] {
     };
     let admits = match ticket.uses_left {
         _ if ticket.withdrawn => "nobody: withdrawn".to_owned(),
+        Some(0) => "nobody: used up".to_owned(),
         Some(uses) => format!("{uses} more"),
         None => "any number".to_owned(),
     };
@@ -54,6 +58,14 @@ fn row(ticket: &TicketView) -> [String; 6] {
         patterns(&ticket.read),
         patterns(&ticket.write) + no_key_suffix(ticket.no_key),
         date(ticket.expires),
+        ticket
+            .person
+            .as_deref()
+            .map_or_else(|| "-".to_owned(), inline),
+        match ticket.users(&[]).as_slice() {
+            [] => "-".to_owned(),
+            users => users.join(", "),
+        },
     ]
 }
 
@@ -82,12 +94,16 @@ async fn revoke(context: &Context, client: &Client, args: &TicketRevokeArgs) -> 
     ui.note(format_args!(
         "✅ Withdrew ticket {id}; nodes that have joined with it stay members"
     ));
-    // Any member can admit nodes, so warn of those that do not know of the withdrawal.
-    for member in &reply.unheeding {
+    warn_of_unaware(ui, &reply.unheeding);
+    Ok(())
+}
+
+/// Any member can admit nodes, so this names those that do not know of a withdrawal.
+pub(super) fn warn_of_unaware(ui: &Ui, members: &[UnawareMember]) {
+    for member in members {
         let name = show::cluster::member_label(ui, member.node, member.name.as_deref());
         ui.warn(format_args!(
             "{name} is away, and admits the ticket's holders until it meets another member"
         ));
     }
-    Ok(())
 }

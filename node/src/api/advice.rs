@@ -3,8 +3,11 @@
 
 use serde::Serialize;
 
+use crate::api::cluster::ticket_public_addresses;
 use crate::api::command_hints::quote;
-use crate::api::{InviteRequest, NodeId};
+use crate::api::tickets::TicketView;
+use crate::api::token::CachePattern;
+use crate::api::{InviteRequest, NodeId, Role};
 
 /// The texts of this module, for the web page.
 #[derive(Serialize)]
@@ -39,18 +42,53 @@ pub fn office_commands() -> String {
 sudo attic-node install {OFFICE_OPTIONS} --copies all
 sudo attic-node cache configure main --retention-period 30d
 sudo attic-node invite --write main --uses 10
-# on each laptop, with the ticket that invite has printed
-sudo attic-node install TICKET {OFFICE_OPTIONS} {LAPTOP_CAP}"
+# on each laptop; it asks for the ticket that invite has printed
+sudo attic-node install - {OFFICE_OPTIONS} {LAPTOP_CAP}"
     )
 }
 
-/// The command that sets a machine up with `ticket`. It has the options of an office if the invitation allows them.
-pub fn install_command(ticket: &str, invitation: &InviteRequest) -> String {
-    let command = format!("sudo attic-node install {ticket}");
+/// The command that sets a machine up. It has the options of an office if the invitation allows them. It reads the
+/// ticket from standard input, because sudo logs its arguments.
+pub fn install_command(invitation: &InviteRequest) -> String {
+    let command = "sudo attic-node install -".to_owned();
     if invitation.write.iter().any(|cache| cache == "main") {
         format!("{command} {OFFICE_OPTIONS} {LAPTOP_CAP}")
     } else {
         command
+    }
+}
+
+/// Says from which networks a ticket works.
+pub fn ticket_reach(ticket: &str) -> String {
+    match ticket_public_addresses(ticket).as_slice() {
+        [] => "The ticket works in the office only. For home and hosted CI, set `http.public-url` and print a new one.".to_owned(),
+        public => format!("The ticket also works from home and hosted CI, at {}", public.join(" or ")),
+    }
+}
+
+/// The command that prints a ticket with the terms of this one, which is valid for `days`.
+pub(crate) fn invite_command(ticket: &TicketView, days: u64) -> String {
+    let mut command = "attic-node invite".to_owned();
+    if ticket.role == Role::Keeper {
+        command += " --role keeper";
+    }
+    if ticket.role == Role::Keeper || ticket.read != [CachePattern::PUBLIC] {
+        for pattern in &ticket.read {
+            command += &format!(" --read={}", quote(pattern));
+        }
+    }
+    for pattern in &ticket.write {
+        command += &format!(" --write {}", quote(pattern));
+    }
+    if ticket.no_key {
+        command += " --no-key";
+    }
+    if let Some(person) = &ticket.person {
+        command += &format!(" --for={}", quote(person));
+    }
+    match ticket.uses_left {
+        Some(uses) => format!("{command} --expires {days}d --uses {uses}"),
+        None => format!("{command} --expires {days}d --open"),
     }
 }
 

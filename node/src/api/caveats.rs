@@ -8,10 +8,12 @@ use attic_store::CacheName;
 use serde::{Deserialize, Serialize};
 
 use crate::api::admins::MemberRightsReply;
+use crate::api::advice::invite_command;
 use crate::api::caches::CacheView;
 use crate::api::cluster::{LostPath, LostPaths, NodeId, RevokeReply};
 use crate::api::command_hints::ShellContext;
 use crate::api::paths::RemoveReply;
+use crate::api::tickets::RevocationPlan;
 
 /// One line for the operator. It begins with a word, has no full stop, and its commands are in backticks.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -70,6 +72,42 @@ impl RemoveReply {
     }
 }
 
+impl RevocationPlan {
+    /// What an administrator should know before she revokes the machines in `revoked`. `now` is in Unix seconds.
+    pub fn caveats(&self, revoked: &[NodeId], now: u64) -> Vec<Caveat> {
+        let mut caveats = Vec::new();
+        for ticket in &self.tickets {
+            let others = ticket.users(revoked);
+            if others.is_empty() {
+                continue;
+            }
+            caveats.push(warning(format!(
+                "this also withdraws the ticket {}, which others have used too: {}",
+                ticket.id,
+                others.join(", ")
+            )));
+            let effect = if ticket.used_by_jobs {
+                "members stay, but CI jobs fail until they have a new ticket"
+            } else {
+                "they stay members; for further machines, print a new ticket"
+            };
+            let days = ticket
+                .expires
+                .saturating_sub(now)
+                .div_ceil(24 * 60 * 60)
+                .max(1);
+            caveats.push(hint(format!(
+                "{effect}: `{}`",
+                invite_command(ticket, days)
+            )));
+        }
+        if self.was_admin {
+            caveats.extend(former_admin());
+        }
+        caveats
+    }
+}
+
 impl RevokeReply {
     /// `node` is the revoked member, and `caches` are those of the node that has revoked it.
     pub fn caveats(&self, node: NodeId, caches: &[CacheView]) -> Vec<Caveat> {
@@ -105,12 +143,7 @@ impl RevokeReply {
             caveats.extend(orphaned_cache(cache, is_public));
         }
         if self.was_admin {
-            caveats.push(warning(
-                "it was an administrator, and may still have the cluster key",
-            ));
-            caveats.push(hint(
-                "if somebody else may read its disk, move to a new cluster: `attic-node cluster refound`",
-            ));
+            caveats.extend(former_admin());
         }
         for cache in &self.keys_to_rotate {
             caveats.extend(exposed_key(node, cache.as_str()));
@@ -213,6 +246,17 @@ fn lost_paths(lost: &LostPaths) -> Vec<Caveat> {
         first.cache
     )));
     caveats
+}
+
+fn former_admin() -> [Caveat; 2] {
+    [
+        warning(
+            "it was an administrator, and may still have the cluster key, against which a revocation does nothing",
+        ),
+        hint(
+            "if you distrust whoever has its disk, only a new cluster helps: `attic-node cluster refound`",
+        ),
+    ]
 }
 
 fn orphaned_cache(cache: &CacheName, is_public: bool) -> [Caveat; 2] {

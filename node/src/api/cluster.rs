@@ -77,12 +77,18 @@ pub struct InviteRequest {
     /// any member admit them, not only an administrator.
     #[serde(deserialize_with = "Option::deserialize")]
     pub uses: Option<u32>,
+    /// The person whose machines it admits.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub person: Option<String>,
 }
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InviteReply {
     /// The ticket, one word. Anyone holding it can join, so `Debug` omits it.
     pub ticket: String,
+    /// A sentence that says from which networks the ticket works.
+    #[serde(default)]
+    pub reach: String,
 }
 
 impl Debug for InviteReply {
@@ -475,6 +481,9 @@ pub struct PeerView {
     /// The peer's self-reported name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
+    /// Whose machine it is, by the tickets that it has used.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub people: Vec<String>,
     /// The peer's self-reported version.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<String>,
@@ -774,7 +783,10 @@ mod tests {
             pull: Vec::new(),
             ticket: ticket.clone(),
         };
-        let reply = InviteReply { ticket };
+        let reply = InviteReply {
+            ticket,
+            reach: String::new(),
+        };
         assert!(!format!("{request:?} {reply:?}").contains("secret"));
     }
 }

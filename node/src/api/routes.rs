@@ -194,6 +194,8 @@ macro_rules! with_routes {
             GET "cluster/tickets" => tickets() -> Vec<TicketView>;
             /// as `ticket revoke`
             POST "cluster/tickets/revoke" => revoke_ticket(body: &TicketRevoke) -> TicketRevokeReply;
+            /// lists the people whom tickets name, with their machines
+            GET "cluster/people" => people() -> Vec<Person>;
             /// as `join`
             POST "cluster/join" => join(body: &JoinRequest) -> JoinReply, once(), slow();
             /// as `leave`. Without `force`, 409 if the cluster could lose a path
@@ -202,6 +204,8 @@ macro_rules! with_routes {
             /// health of connected members. A peer that is connected through a public URL has it in `url`, and the
             /// `route` `direct`
             GET "peers" => peers() -> Vec<PeerView>;
+            /// says what `revoke` would involve
+            GET "peers/{node}/revocation" => revocation_plan(node: &NodeId) -> RevocationPlan;
             /// as `revoke`
             POST "peers/{node}/revoke" => revoke(node: &NodeId) -> RevokeReply;
         }

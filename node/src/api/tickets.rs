@@ -1,12 +1,14 @@
-//! Admin API types for listing and withdrawing tickets.
+//! Admin API types for tickets, and for the people whom they name.
 
 use std::fmt::{Debug, Formatter, Result as FmtResult};
 
 use attic_p2p::membership::ticket::Ticket;
+use attic_store::CacheName;
 use serde::{Deserialize, Serialize};
 
 use super::defaults::is_default;
 use crate::api::cluster::{NodeId, Role};
+use crate::api::pushers::KnownNode;
 use crate::api::text;
 
 /// A ticket without its secret.
@@ -30,6 +32,64 @@ pub struct TicketView {
     pub expires: u64,
     /// Whether it admits nobody any more.
     pub withdrawn: bool,
+    /// The name that `invite --for` has given.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub person: Option<String>,
+    /// The machines that have joined with it.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub used_by: Vec<KnownNode>,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub used_by_jobs: bool,
+}
+
+impl TicketView {
+    pub fn admits_more(&self) -> bool {
+        !self.withdrawn && self.uses_left != Some(0)
+    }
+
+    /// Names those who have used it, except the machines in `ignored`.
+    pub fn users(&self, ignored: &[NodeId]) -> Vec<String> {
+        let machines = self
+            .used_by
+            .iter()
+            .filter(|known| !ignored.contains(&known.node));
+        let names =
+            machines.map(|known| known.name.clone().unwrap_or_else(|| known.node.to_string()));
+        names
+            .chain(self.used_by_jobs.then(|| "CI jobs".to_owned()))
+            .collect()
+    }
+}
+
+/// Somebody for whom tickets were printed.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Person {
+    pub name: String,
+    /// The machines that have joined with those tickets, even if they have left or are revoked.
+    pub machines: Vec<KnownNode>,
+    /// The ids of the tickets that have not expired, and are not withdrawn.
+    pub tickets: Vec<String>,
+}
+
+/// Whether two names mean the same person.
+pub fn is_same_person(one: &str, other: &str) -> bool {
+    one.trim().to_lowercase() == other.trim().to_lowercase()
+}
+
+/// What the revocation of a member involves.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RevocationPlan {
+    /// The valid tickets that it has joined with, and that the revocation withdraws.
+    pub tickets: Vec<TicketView>,
+    /// The caches that it could ever write.
+    pub written_caches: Vec<CacheName>,
+    /// The caches whose signing key it may know, and that an administrator can give a new one.
+    pub keys_to_rotate: Vec<CacheName>,
+    /// The caches that it created, and whose keys no other node can replace.
+    pub orphaned_caches: Vec<CacheName>,
+    pub was_admin: bool,
+    /// Whether it may have had the access key of the cluster's bucket.
+    pub had_bucket: bool,
 }
 
 /// Names the ticket to withdraw. `Debug` omits it.

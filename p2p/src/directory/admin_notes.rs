@@ -88,9 +88,9 @@ impl Directory {
         })
     }
 
-    /// Whether a log has a note on the subject of this one.
-    pub fn has_note_like(&self, note: &AdminNote) -> bool {
-        self.admin_note(note.subject()).is_some()
+    /// Whether a log has a note on the subject of `fact`.
+    pub fn has_note_on(&self, fact: &AdminFact) -> bool {
+        self.admin_note(fact.subject()).is_some()
     }
 
     pub(super) fn admin_note(&self, subject: NoteSubject) -> Option<&Signed<AdminNote>> {

@@ -347,7 +347,7 @@ impl Directory {
                 self.changes.add(DirectoryChange::Member(node));
             }
             Record::AdminNote(signed) => {
-                let subject = signed.check(&self.genesis)?.subject();
+                let subject = signed.check(&self.genesis)?.fact.subject();
                 self.admin_notes
                     .insert(subject, signed.rank(), signed, author);
                 self.report_note(subject);

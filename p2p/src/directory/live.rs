@@ -148,7 +148,9 @@ impl Directory {
                 })
             }
             Record::Rights(signed) => self.rights(signed.value().node) == Some(signed),
-            Record::AdminNote(signed) => self.admin_note(signed.value().subject()) == Some(signed),
+            Record::AdminNote(signed) => {
+                self.admin_note(signed.value().fact.subject()) == Some(signed)
+            }
             Record::Grant(signed) if self.is_forgotten(signed.value().node) => false,
             Record::Grant(signed) => {
                 // Keep only the newest grant. One for an unknown cache cannot be verified, and stays.

@@ -17,7 +17,7 @@ pub struct AdminNote {
 }
 
 /// A ticket is named by the public half of its key.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum AdminFact {
     /// Whether a cache is a team cache. `version` grows with every change.
     TeamCache {
@@ -46,9 +46,9 @@ pub(crate) enum NoteSubject {
     UsedByJobs(NodeId),
 }
 
-impl AdminNote {
+impl AdminFact {
     pub(crate) fn subject(&self) -> NoteSubject {
-        match self.fact {
+        match *self {
             AdminFact::TeamCache { cache, .. } => NoteSubject::TeamCache(cache),
             AdminFact::TicketFor { ticket, .. } => NoteSubject::TicketFor(ticket),
             AdminFact::UsedBy { ticket, node } => NoteSubject::UsedBy { ticket, node },

@@ -122,9 +122,7 @@ pub(super) async fn refound(
             ui.warn(format_args!("{lost} could not be fetched"));
         }
         ui.note("Write a new backup, and print tickets. Until this is run on it, each other machine trusts the old keys:");
-        ui.note(
-            "sudo attic-node uninstall --purge --force | xargs -r sudo attic-node install TICKET",
-        );
+        ui.note("sudo attic-node uninstall --purge --force | xargs -ro sudo attic-node install -");
     }
     refresh(ui, &client, &[]).await
 }

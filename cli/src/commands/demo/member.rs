@@ -60,6 +60,7 @@ impl DemoMember {
     /// Returns a ticket with which one node can join.
     pub(super) async fn invite(&self) -> Result<String> {
         let request = InviteRequest {
+            person: None,
             role: Role::Member,
             read: vec![self.cache.to_string()],
             write: vec![self.cache.to_string()],

@@ -144,14 +144,16 @@ export function announce(text, tone = "good") {
   setTimeout(() => message.remove(), tone === "good" ? 4000 : 15_000);
 }
 
+/** @param {Caveats} outcome */
+export const caveatLines = ({ caveats = [] }) => caveats.map(({ kind, text }) => (kind === "item" ? note(text) : prose(sentence(text))));
+
 /**
  * Reports a change. The node's caveats stay in the current view until they are dismissed.
  * @param {string} done a sentence without its full stop @param {Outcome} outcome
  */
 export function conclude(done, outcome) {
   if (!outcome?.caveats) return announce(`${done}.`);
-  const lines = outcome.caveats.map(({ kind, text }) => (kind === "item" ? note(text) : prose(sentence(text))));
-  const report = banner("warning", `${done}, but note:`, ...lines, h("div", { class: "row" }, button("Dismiss", () => report.remove())));
+  const report = banner("warning", `${done}, but note:`, ...caveatLines(outcome), h("div", { class: "row" }, button("Dismiss", () => report.remove())));
   report.dataset.view = location.hash;
   byId("outcome").prepend(report);
   report.scrollIntoView({ block: "nearest" });

@@ -1,7 +1,7 @@
 // The members of the cluster: their state and rights, inviting and revoking.
 
 import { about, call } from "./api.js";
-import { button, card, conclude, dangerous, field, form, h, live, liveSelect, modal, note, prose, select, snippet, table, title, update } from "./dom.js";
+import { button, card, caveatLines, conclude, dangerous, field, form, h, live, liveSelect, modal, note, prose, select, snippet, table, title, update } from "./dom.js";
 import { badges } from "./mesh.js";
 import { adminCommand, bytes, date, shortId } from "./words.js";
 
@@ -29,6 +29,12 @@ function route(peer) {
 
 /** Members choose their own names, and two may have the same. @param {Peer} peer */
 const fullName = ({ name, node }) => (name ? `${name} (${shortId(node)})` : node);
+
+/** A name in another script must not reorder the text around it. @param {string} name */
+const person = (name) => h("bdi", {}, name);
+
+/** @param {Peer} peer */
+const owners = ({ people }) => people && h("span", {}, "belongs to ", person(people.join(", ")));
 
 /** @param {Peer} peer @param {() => Promise<void>} reload */
 function editRights(peer, reload) {
@@ -72,10 +78,11 @@ function members(invitation) {
     conclude(`Revoked ${fullName(peer)}`, await call("POST peers/*/revoke", [peer.node], {}));
     await list.reload();
   };
-  const revokeEffects = () => [
-    note("It is shut out of the cluster, and needs a new ticket to return. "
-      + "If this node has printed the ticket that admitted it, the remaining uses of that ticket are withdrawn. "
+  /** @param {Peer} peer */
+  const revokeEffects = async (peer) => [
+    note("It is shut out of the cluster, and needs a new ticket to return. The ticket that admitted it is withdrawn, unless it is a CI job. "
       + "The cluster loses the paths that only it stores, and the tokens that it has issued stop working on the others."),
+    ...caveatLines(await call("GET peers/*/revocation", [peer.node])),
   ];
   /** @param {Peer} peer @param {boolean} mayChange */
   const row = (peer, mayChange) => {
@@ -86,7 +93,7 @@ function members(invitation) {
     const state = h("span", { class: `dot ${tone}` }, (peer.is_self ? "this machine" : peer.state) + health);
     const seen = peer.state !== "connected" && peer.last_seen ? `last seen ${date(peer.last_seen)}` : null;
     return {
-      Machine: withDetails(peer.name ?? "", h("code", { title: peer.node }, shortId(peer.node)), `version ${peer.version ?? "unknown"}`),
+      Machine: withDetails(peer.name ?? "", owners(peer), h("code", { title: peer.node }, shortId(peer.node)), `version ${peer.version ?? "unknown"}`),
       State: h("div", {}, state, withDetails("", ...problems.map(({ title }) => `${title}.`), route(peer), seen,
         peer.needs_upgrade ? "is refused, as its version is older than 0.9.0, or than 0.11.0 in a cluster with team caches: upgrade it" : peer.reason), badges(peer)),
       Rights: withDetails(`${peer.admin ? "administrator" : peer.temporary ? "CI job" : peer.role}${peer.pending ? " (pending)" : ""}`,
@@ -95,7 +102,7 @@ function members(invitation) {
       ...(mayChange && {
         Actions: !peer.is_self && h("div", { class: "row" },
           button("Rights", () => editRights(known.get(peer.node) ?? peer, list.reload), { "aria-label": `Rights of ${name}` }),
-          dangerous("Revoke", name, revokeEffects, () => revoke(peer))),
+          dangerous("Revoke", name, () => revokeEffects(peer), () => revoke(peer))),
       }),
     };
   };
@@ -108,10 +115,10 @@ function members(invitation) {
     // The first ticket makes the cluster.
     invitation.hidden = !mayChange && peers.some((peer) => peer.is_self);
     const present = peers.filter((peer) => peer.state !== "left");
-    const left = peers.filter((peer) => peer.state === "left" && !peer.temporary).length;
+    const left = peers.filter((peer) => peer.state === "left" && !peer.temporary);
     return [
       present.length > 0 && table(present.map((peer) => row(peer, mayChange)), ""),
-      left > 0 && note(`${left} ${left === 1 ? "machine has" : "machines have"} left lately.`),
+      ...left.map((peer) => h("p", { class: "soft" }, `${fullName(peer)} has left.`, peer.people && " It ", owners(peer))),
       present.length < 2 && note("This is the only machine."),
       present.length > 1 && !mayChange && note("Only an administrator can invite, revoke and change rights."),
     ];
@@ -119,20 +126,35 @@ function members(invitation) {
   return card("Members", list);
 }
 
-async function validTickets() {
-  const known = await call("GET cluster/tickets");
-  return known.filter(({ withdrawn, uses_left }) => !withdrawn && uses_left !== 0);
-}
+/** @param {Ticket} ticket */
+const isValid = ({ withdrawn, uses_left }) => !withdrawn && uses_left !== 0;
 
-/** @param {Answers["GET cluster/tickets"]} valid */
-function ticketTable(valid) {
-  const rows = valid.map(({ id, uses_left, role, read, write, expires }) => ({
-    Ticket: h("code", {}, id),
-    Admits: uses_left === undefined ? "any number" : `${uses_left} more`,
-    Grants: withDetails(role, `reading ${caches(read)}`, `writing ${caches(write)}`),
-    Expires: date(expires),
-  }));
-  return rows.length > 0 ? [table(rows, ""), prose(`These are the valid tickets that this node knows. \`${adminCommand("ticket revoke ID")}\` withdraws one.`)] : [];
+/** @param {Ticket[]} tickets @param {() => Promise<void>} reload */
+function ticketTable(tickets, reload) {
+  /** @param {Ticket} ticket */
+  const withdraw = async ({ id }) => {
+    const { unheeding } = await call("POST cluster/tickets/revoke", [], { id });
+    /** @type {NonNullable<Caveats["caveats"]>} */
+    const caveats = unheeding.map(({ name, node }) =>
+      ({ kind: "warning", text: `the member ${name ?? node} is away, and admits the ticket's holders until it meets another member` }));
+    conclude("Withdrew the ticket", caveats.length > 0 ? { caveats } : null);
+    await reload();
+  };
+  /** @param {Ticket} ticket */
+  const row = (ticket) => {
+    const users = [...(ticket.used_by ?? []).map(({ name, node }) => name ?? shortId(node)), ...(ticket.used_by_jobs ? ["CI jobs"] : [])];
+    const effects = () => [note(`It never admits a machine again. Those that have joined stay members${ticket.used_by_jobs ? ", but CI jobs need a new ticket" : ""}.`)];
+    return {
+      Ticket: h("div", {}, ticket.person && h("div", {}, "for ", person(ticket.person)), h("code", {}, ticket.id)),
+      Admits: withDetails(ticket.uses_left === undefined ? "any number" : ticket.uses_left ? `${ticket.uses_left} more` : "nobody: used up",
+        users.length > 0 && `used by ${users.join(", ")}`),
+      Grants: withDetails(ticket.role, `reading ${caches(ticket.read)}`, `writing ${caches(ticket.write)}`),
+      Expires: date(ticket.expires),
+      Action: isValid(ticket) && dangerous("Withdraw", `the ticket ${shortId(ticket.id)}`, effects, () => withdraw(ticket)),
+    };
+  };
+  const rows = tickets.filter(({ withdrawn }) => !withdrawn).map(row);
+  return rows.length > 0 ? [table(rows, ""), note("These are the tickets that this node knows, until they expire.")] : [];
 }
 
 /** The first ticket makes a cluster, which gets the public caches. @param {CacheView} cache */
@@ -150,17 +172,19 @@ function invitation() {
   const names = () => about.caches.filter(isOfCluster).map(({ name, founded_as }) => founded_as ?? name);
   const read = liveSelect(() => ["public caches", "all caches", ...names()]);
   const write = liveSelect(() => ["no cache", ...names()]);
+  const name = h("input", { maxlength: "64" });
   const result = h("div", { role: "status" });
   /** The id of the ticket that `result` shows. @type {string | undefined} */
   let shown;
+  /** @type {ReturnType<typeof live>} */
   const tickets = live(3, async () => {
     const wasShown = shown;
-    const valid = about.in_cluster || wasShown ? await validTickets() : [];
-    if (wasShown && wasShown === shown && !valid.some(({ id }) => id === wasShown)) {
+    const known = about.in_cluster || wasShown ? await call("GET cluster/tickets") : [];
+    if (wasShown && wasShown === shown && !known.filter(isValid).some(({ id }) => id === wasShown)) {
       shown = undefined;
       update(result, note("The ticket was used or withdrawn, and admits nobody any more."));
     }
-    return ticketTable(valid);
+    return ticketTable(known, tickets.reload);
   });
   const invite = async () => {
     const terms = {
@@ -169,18 +193,22 @@ function invitation() {
       write: write.selectedIndex ? [write.value] : [],
       expires_seconds: 7 * 86400,
       uses: 1,
+      person: name.value.trim() || undefined,
     };
     const command = await call("POST advice/install", [], terms);
-    const before = about.in_cluster || shown ? await validTickets() : [];
-    const { ticket } = await call("POST cluster/invites", [], terms);
-    shown = (await validTickets()).find(({ id }) => !before.some((old) => old.id === id))?.id;
+    const before = about.in_cluster || shown ? await call("GET cluster/tickets") : [];
+    const { ticket, reach } = await call("POST cluster/invites", [], terms);
+    shown = (await call("GET cluster/tickets")).find(({ id }) => !before.some((old) => old.id === id))?.id;
     update(result,
-      prose("Run this on the new machine within 7 days, in a network from which it reaches this one. It works once; treat it like a password."),
-      snippet(command.replace("TICKET", ticket)),
-      note("On NixOS, it prints the options for the module instead."),
-      !about.service && prose("For a node in the foreground, run `attic-node join TICKET` instead."));
+      prose("Run this on the new machine within 7 days:"),
+      snippet(command),
+      prose("It asks for this ticket, which works once. Treat it like a password."),
+      snippet(ticket),
+      prose(reach),
+      note("On NixOS, the command prints the options for the module instead."),
+      !about.service && prose("For a node in the foreground, run `attic-node join -` instead."));
   };
-  return card("Invite a machine", form([field("It may read", read), field("It may push to", write)], "Make a ticket", invite),
+  return card("Invite a machine", form([field("Person", name), field("It may read", read), field("It may push to", write)], "Make a ticket", invite),
     live(0, localCaches), result, tickets);
 }
 

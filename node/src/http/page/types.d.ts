@@ -96,9 +96,23 @@ interface PathReport extends SizedPath {
   pushed_by: Pusher | null;
 }
 
+interface Ticket {
+  id: string;
+  uses_left?: number;
+  role: string;
+  read: string[];
+  write: string[];
+  expires: number;
+  withdrawn: boolean;
+  person?: string;
+  used_by?: { node: string; name: string | null }[];
+  used_by_jobs?: boolean;
+}
+
 interface Peer {
   node: string;
   name?: string;
+  people?: string[];
   version?: string;
   state: string;
   reason?: string;
@@ -153,9 +167,11 @@ interface Answers {
   "PUT peers/*/admin": RightsReply;
   "PATCH peers/*/rights": RightsReply;
   "POST peers/*/revoke": Outcome;
-  "POST cluster/invites": { ticket: string };
+  "POST cluster/invites": { ticket: string; reach: string };
   "POST advice/install": string;
-  "GET cluster/tickets": { id: string; uses_left?: number; role: string; read: string[]; write: string[]; expires: number; withdrawn: boolean }[];
+  "GET cluster/tickets": Ticket[];
+  "POST cluster/tickets/revoke": { unheeding: { node: string; name?: string }[] };
+  "GET peers/*/revocation": Caveats;
   "GET tokens": Token[];
   "POST tokens": Token & Caveats & { token: string };
   "POST tokens/revoke": Outcome;

@@ -11,13 +11,15 @@ use crate::api::cluster::{
     ClusterInitReply, ClusterInitRequest, ClusterView, InviteReply, JoinReply, JoinRequest,
     LeaveReply, LeaveRequest, PeerView, RevokeReply,
 };
-use crate::api::failure::Failure;
-use crate::api::tickets::{TicketRevokeReply, TicketView};
+use crate::api::tickets::{Person, RevocationPlan, TicketRevokeReply, TicketView};
 use crate::http::request::{ApiResult, AppState, CreatedResult};
-use crate::service::members::{joining, membership, ticket_withdrawals, tickets};
+use crate::service::members::{
+    joining, membership, people, revocation, ticket_withdrawals, tickets,
+};
 use crate::service::status::about::machine_shell;
 use crate::service::status::peers::{own_view, peer_views};
 use crate::service::status::{health_reports, overview};
+use crate::sys::clock::unix_now;
 use crate::sys::task::blocking;
 
 pub(super) async fn init_cluster(
@@ -65,14 +67,31 @@ pub(super) async fn cluster(server: AppState) -> ApiResult<ClusterView> {
     Ok(Json(overview::cluster_view(&server.services).await?))
 }
 
+pub(super) async fn people(server: AppState) -> ApiResult<Vec<Person>> {
+    let cluster = server.services.require_cluster()?;
+    Ok(Json(people::list(&cluster)))
+}
+
+pub(super) async fn revocation_plan(
+    server: AppState,
+    Path(node): Path<String>,
+) -> ApiResult<WithCaveats<RevocationPlan>> {
+    let node = revocation::parse_node(&node)?;
+    let reply = revocation::plan(&server.services, node).await?;
+    let caveats = reply.caveats(&[node], unix_now());
+    let shell = machine_shell(&server.local);
+    Ok(Json(WithCaveats { reply, caveats }.adapted(&shell)))
+}
+
 pub(super) async fn revoke(
     server: AppState,
     Path(node): Path<String>,
 ) -> ApiResult<WithCaveats<RevokeReply>> {
-    let reply = membership::revoke(&server.services, &node).await?;
+    let node = revocation::parse_node(&node)?;
+    let reply = revocation::revoke(&server.services, node).await?;
     let caches = server.local.caches.snapshot();
     let views: Vec<_> = caches.values().map(|cache| cache.view()).collect();
-    let caveats = reply.caveats(node.parse().map_err(Failure::bad_request)?, &views);
+    let caveats = reply.caveats(node, &views);
     let shell = machine_shell(&server.local);
     Ok(Json(WithCaveats { reply, caveats }.adapted(&shell)))
 }

@@ -73,7 +73,7 @@ pub(super) async fn advice() -> Json<PageAdvice> {
 
 pub(super) async fn install_advice(server: AppState, request: Request) -> ApiResult<String> {
     let invitation: InviteRequest = server.read_json(request).await?;
-    Ok(Json(install_command("TICKET", &invitation)))
+    Ok(Json(install_command(&invitation)))
 }
 
 pub(super) async fn recent_pushes(

@@ -14,13 +14,15 @@ use crate::cluster::context::ClusterContext;
 use crate::cluster::files::ClusterFileError;
 use crate::cluster::log_writer::HasLogWriter;
 use crate::cluster::member::Member;
+use crate::cluster::membership::ticket_uses::note_ticket_uses;
 use crate::cluster::network::request::{CheckIsAdmin, FetchClusterKey};
 use crate::cluster::replica::change_error::log_failure;
 use crate::directory::events::{ClusterEvent, EventSubscription};
 use crate::sys::worker::{UNTIL_WOKEN, Worker};
 
 /// The worker that fetches the key after a promotion, and deletes it after a demotion once another administrator has
-/// confirmed that it has the key. It also withdraws the tickets of revoked nodes, so none can rejoin.
+/// confirmed that it has the key. It also notes who has used tickets, and withdraws those of revoked nodes, so
+/// that none can rejoin.
 pub(super) struct ClusterKeyWorker {
     member: Arc<Member>,
     changes: EventSubscription,
@@ -45,7 +47,10 @@ impl Worker for ClusterKeyWorker {
     async fn step(&mut self) -> Result<Duration, ClusterFileError> {
         let member = &self.member;
         let withdrawn = member
-            .blocking(|member| member.context.members.withdraw_tickets_of_revoked())
+            .blocking(|member| {
+                log_failure(note_ticket_uses(&member.context));
+                member.context.members.withdraw_tickets_of_revoked()
+            })
             .await;
         let Some(step) = member.blocking(due_key_action).await else {
             return withdrawn.map(|_| UNTIL_WOKEN);

@@ -1,21 +1,15 @@
-//! Founds a cluster, resumes the membership after a restart, leaves the cluster, and revokes members.
+//! Founds a cluster, resumes the membership after a restart, and leaves the cluster.
 
-use std::future::ready;
 use std::sync::Arc;
-use std::time::Duration;
 
 use attic_p2p::identity::Identity;
-use attic_p2p::ids::NodeId;
 use attic_p2p::membership::genesis::ClusterKey;
-use attic_p2p::membership::revocation::RevocationSubject;
-use attic_p2p::record::{CacheRight, CopyPolicy, Record};
-use tokio::time::sleep;
+use attic_p2p::record::CopyPolicy;
 
 use crate::api::ErrorKind;
-use crate::api::cluster::{ClusterInitReply, LeaveReply, LeaveRequest, RevokeReply};
+use crate::api::cluster::{ClusterInitReply, LeaveReply, LeaveRequest};
 use crate::api::failure::Failure;
 use crate::caches::Cache;
-use crate::cluster::caches::steps::ApplyStep;
 use crate::cluster::context::ClusterContext;
 use crate::cluster::error::ClusterStartError;
 use crate::cluster::files::{ClusterFiles, Credentials};
@@ -28,16 +22,14 @@ use crate::cluster::replica::change_error::{LogChangeError, log_failure};
 use crate::cluster::start::StartReason;
 use crate::jobs::attach::attach_uploads;
 use crate::jobs::copies::leave::{hand_over_all, hand_over_attachments};
-use crate::jobs::copies::lost::{count_lost, lost_paths};
 use crate::jobs::member::cluster_key::has_other_admin_with_key;
 use crate::local_node::attachments::LOGS;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
 use crate::service::members::former_id::{FOR_GOOD, id_kept_until};
-use crate::service::members::{admins, first_sync, ticket_withdrawals};
+use crate::service::members::{admins, first_sync};
 use crate::service::reactor::react;
 use crate::service::status::overview::is_shut_out;
-use crate::sys::clock::unix_now_millis;
 use crate::sys::log::chain;
 use crate::sys::random::random;
 use crate::sys::task::blocking;
@@ -205,102 +197,6 @@ async fn is_id_shared(cluster: &Cluster) -> bool {
     cluster.context.view.has_forked(cluster.context.me)
         || cluster.context.view.is_forgotten(cluster.context.me)
         || blocking(move || clones.has_clone_run()).await
-}
-
-/// Revokes a member, withdraws the tickets that it used, and reports what the operator still has to do.
-pub(crate) async fn revoke(services: &Arc<Services>, node: &str) -> Result<RevokeReply, Failure> {
-    let cluster = services.require_cluster()?;
-    let node: NodeId = node
-        .parse()
-        .map_err(|_| Failure::new(ErrorKind::NoSuchPeer, "not the id of a node"))?;
-    if node == cluster.context.me {
-        let message = "this is the node itself: use `attic-node leave`";
-        return Err(Failure::new(ErrorKind::BadRequest, message));
-    }
-    if cluster.context.view.member(node).is_none() && !cluster.context.view.has_forked(node) {
-        let message = "no member of the cluster has this id";
-        return Err(Failure::new(ErrorKind::NoSuchPeer, message));
-    }
-    admins::require_admin(&cluster)?;
-    let view = &cluster.context.view;
-    let has_journal = view.has_bucket() && view.directory().is_keeper(node);
-    if has_journal {
-        // The bucket dates entries in whole seconds, and all that exist now must be older than the revocation.
-        sleep(Duration::from_millis(1000 - unix_now_millis() % 1000)).await;
-    }
-    let members = Arc::clone(&cluster.context.members);
-    let revocation = members.sign_revocation(RevocationSubject::Node(node))?;
-    let was_admin = cluster.context.members.view().is_admin(&node);
-    let its_cert = cluster.context.view.directory().member(node).cloned();
-    let local_copy = revocation.clone();
-    // The revocation proceeds even if the tickets cannot be withdrawn.
-    let withdrawn = blocking(move || {
-        members.add_revocation(&local_copy);
-        members.withdraw_tickets_of_revoked()
-    });
-    let withdrawn = withdrawn.await;
-    let announced = cluster.member.blocking(move |member| {
-        let commit = member.context.log.append(vec![Record::Revoke(revocation)]);
-        // This grants the others new read keys for private caches, so the revoked node cannot decrypt later pushes.
-        let granted = member.applier.run_steps(&[ApplyStep::Grants]);
-        granted.map(|()| commit)
-    });
-    let commit = announced.await?;
-    cluster.context.ban_revoked(node).await;
-    commit.wait_async().await?;
-    let local_name = |id, name| {
-        let cache = services.local.caches.find_shared(&id);
-        cache.map_or(name, |cache| cache.name.clone())
-    };
-    // Nobody can change the revoked node's caches any more, unless their owner key is in escrow.
-    let mut orphaned = cluster.context.view.caches_created_by(node);
-    orphaned.retain(|(id, _)| cluster.context.view.directory().escrows(*id).is_empty());
-    // A signing key must be rotated if the node was entitled to it, or was granted one of any generation (0 or later).
-    let mut exposed_caches = cluster.context.view.caches();
-    exposed_caches.retain(|(id, _, config)| {
-        let was_entitled = its_cert
-            .as_ref()
-            .is_some_and(|certificate| certificate.scopes.may_sign(&config.genesis.name));
-        (was_entitled
-            || cluster
-                .context
-                .view
-                .has_grant(*id, node, CacheRight::Sign, 0))
-            && orphaned.iter().all(|(other, _)| other != id)
-    });
-    // An open ticket admits any number of nodes, so the revoked machine could use it to join again under another id.
-    let open_tickets = {
-        let cluster = Arc::clone(&cluster);
-        blocking(move || ticket_withdrawals::open_tickets_for(&cluster, its_cert.as_ref())).await
-    };
-    // The reply also tells whether the revocation has yet to reach any member, and which paths now have no copy left.
-    let unheard = cluster.is_log_undelivered().await;
-    if has_journal && cluster.context.is_keeper() {
-        admins::wait_until(&cluster.context, || {
-            ready(cluster.context.view.unread_journals().is_empty())
-        })
-        .await;
-    }
-    let without_copy = cluster.member.blocking(|member| {
-        count_lost(member);
-        lost_paths(member)
-    });
-    Ok(RevokeReply {
-        unheard,
-        without_copy: without_copy.await,
-        lacks_keeper: cluster.context.view.lacks_keeper(),
-        tickets_withdrawn: withdrawn.map_err(Failure::internal)?,
-        caches: orphaned
-            .into_iter()
-            .map(|(id, name)| local_name(id, name))
-            .collect(),
-        keys_to_rotate: exposed_caches
-            .into_iter()
-            .map(|(id, name, _)| local_name(id, name))
-            .collect(),
-        was_admin,
-        open_tickets,
-    })
 }
 
 /// Starts the node's part in its cluster, if any, and releases requests waiting for it.

@@ -14,15 +14,18 @@ use crate::api::ErrorKind;
 use crate::api::failure::Failure;
 use crate::api::tickets::{TicketRevoke, TicketRevokeReply, TicketView, UnawareMember};
 use crate::cluster::context::ClusterContext;
+use crate::cluster::log_writer::HasLogWriter;
 use crate::cluster::membership::members::now;
+use crate::cluster::membership::ticket_uses::{note_ticket_uses, ticket_histories};
 use crate::cluster::paths::flush::deliver_log;
 use crate::service::cluster::Cluster;
 use crate::service::errors::ticket_failure;
 use crate::service::members::admins::require_admin;
+use crate::service::members::people::known_node;
 use crate::service::status::peers::patterns;
 use crate::sys::task::blocking;
 
-/// The tickets that have not expired or been used up: those that this node has printed, and the open
+/// The tickets that have not expired: those that this node has printed, and the open
 /// ones with which a node has joined. Blocks on the disk.
 pub(crate) fn list(cluster: &Cluster) -> Result<Vec<TicketView>, Failure> {
     let mut open = cluster.context.members.files.open_tickets()?;
@@ -31,22 +34,33 @@ pub(crate) fn list(cluster: &Cluster) -> Result<Vec<TicketView>, Failure> {
     open.extend(used.map(|ticket| (ticket.key, InviteTerms::from_delegation(ticket))));
     drop(directory);
     let membership = cluster.context.members.view();
-    let view = |id, terms: &InviteTerms, uses_left| TicketView {
-        id,
-        uses_left,
-        role: terms.role,
-        read: patterns(terms.scopes.read()),
-        write: patterns(terms.scopes.write()),
-        no_key: terms.scopes.is_keyless(),
-        expires: terms.not_after.0,
-        withdrawn: membership.revocations.is_withdrawn(id),
+    let mut histories = ticket_histories(&cluster.context);
+    let mut view = |id, terms: &InviteTerms, uses_left| {
+        let history = histories.remove(&id).unwrap_or_default();
+        TicketView {
+            id,
+            uses_left,
+            role: terms.role,
+            read: patterns(terms.scopes.read()),
+            write: patterns(terms.scopes.write()),
+            no_key: terms.scopes.is_keyless(),
+            expires: terms.not_after.0,
+            withdrawn: membership.revocations.is_withdrawn(id),
+            person: history.person,
+            used_by: history
+                .nodes
+                .iter()
+                .map(|node| known_node(cluster, *node))
+                .collect(),
+            used_by_jobs: history.is_used_by_jobs,
+        }
     };
     let open = open.iter().map(|(id, terms)| view(*id, terms, None));
     let mut tickets: Vec<TicketView> = open.collect();
     for invite in cluster.context.members.counted_tickets() {
         tickets.push(view(invite.key(), invite.terms(), Some(invite.uses_left())));
     }
-    tickets.retain(|ticket| now().0 <= ticket.expires && ticket.uses_left != Some(0));
+    tickets.retain(|ticket| now().0 <= ticket.expires);
     tickets.sort_by_key(|ticket| ticket.expires);
     Ok(tickets)
 }
@@ -74,12 +88,18 @@ pub(crate) async fn withdraw(
     require_admin(&cluster)?;
     let (id, is_open) = find(&cluster, which).await?;
     let members = Arc::clone(&cluster.context.members);
-    // If this node has printed the counted ticket, no other member redeems it, so none needs to be told.
-    if blocking(move || members.withdraw_counted_ticket(id)).await? {
+    // A withdrawn ticket leaves this node's table, and with it the list of its users.
+    cluster
+        .member
+        .blocking(|member| note_ticket_uses(&member.context))
+        .await?;
+    let is_own = blocking(move || members.withdraw_counted_ticket(id)).await?;
+    log_withdrawal(&cluster.context, id).await?;
+    // No other member redeems a counted ticket that this node has printed.
+    if is_own {
         let unheeding = Vec::new();
         return Ok(TicketRevokeReply { id, unheeding });
     }
-    log_withdrawal(&cluster.context, id).await?;
     // Any member can admit a node with an open ticket, so all of them must learn of the withdrawal.
     let admitting = if is_open {
         cluster.other_nodes()
@@ -91,7 +111,10 @@ pub(crate) async fn withdraw(
 }
 
 /// Applies the withdrawal here, and writes it to this node's log, from which the other members learn it.
-async fn log_withdrawal(context: &ClusterContext, ticket: NodeId) -> Result<(), Failure> {
+pub(super) async fn log_withdrawal(
+    context: &ClusterContext,
+    ticket: NodeId,
+) -> Result<(), Failure> {
     let subject = RevocationSubject::withdrawal(ticket);
     let known = context.members.view().revocations.signed(subject).cloned();
     let withdrawal = match known {
@@ -135,11 +158,16 @@ async fn find(cluster: &Arc<Cluster>, which: &TicketRevoke) -> Result<(NodeId, b
             Ok((ticket.key().id(), is_open))
         }
         TicketRevoke::Id(id) => {
+            let histories = ticket_histories(&cluster.context);
+            let noted = id.parse().ok().filter(|id| histories.contains_key(id));
             let cluster = Arc::clone(cluster);
             let tickets = blocking(move || list(&cluster)).await?;
-            match tickets.iter().find(|ticket| ticket.id.to_string() == *id) {
-                Some(ticket) => Ok((ticket.id, ticket.uses_left.is_none())),
-                None => Err(Failure::new(
+            let listed = tickets.iter().find(|ticket| ticket.id.to_string() == *id);
+            match (listed, noted) {
+                (Some(ticket), _) => Ok((ticket.id, ticket.uses_left.is_none())),
+                // Another administrator has printed it, and it may be an open one.
+                (None, Some(id)) => Ok((id, true)),
+                (None, None) => Err(Failure::new(
                     ErrorKind::NoSuchTicket,
                     "this node knows no valid ticket with this id: give the ticket itself, or ask the administrator that has printed it",
                 )),

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use attic_p2p::Multiaddr;
 use attic_p2p::membership::address::NodeAddress;
+use attic_p2p::membership::admin_note::AdminFact;
 use attic_p2p::membership::hello::AdmissionRefusal;
 use attic_p2p::membership::invite::InviteTerms;
 use attic_p2p::membership::ticket::Ticket;
@@ -15,9 +16,11 @@ use url::Host;
 
 use crate::api::ErrorKind;
 use crate::api::admins::TicketRedeemReply;
+use crate::api::advice::ticket_reach;
 use crate::api::cluster::{InviteReply, InviteRequest};
 use crate::api::failure::Failure;
 use crate::cluster::context::ClusterContext;
+use crate::cluster::log_writer::HasLogWriter;
 use crate::cluster::membership::members::now;
 use crate::cluster::network::addresses::{
     AddressScope, best_web_address, own_addresses, ticket_addresses,
@@ -26,10 +29,9 @@ use crate::cluster::network::query::SecretText;
 use crate::cluster::network::request::RedeemTicket;
 use crate::service::errors::ticket_failure;
 use crate::service::members::admins::{parse_scopes, require_admin, wait_until};
-use crate::service::members::first_sync;
 use crate::service::members::membership::found_cluster;
+use crate::service::members::{first_sync, people};
 use crate::service::{Services, keyless};
-use crate::sys::task::blocking;
 
 /// Makes a ticket. A node that is in no cluster founds one first.
 pub(crate) async fn invite(
@@ -44,6 +46,11 @@ pub(crate) async fn invite(
         let message = "a ticket must be valid for at least 1 second";
         return Err(Failure::bad_request(message));
     }
+    let person = request
+        .person
+        .as_deref()
+        .map(people::check_name)
+        .transpose()?;
     let cluster = match services.cluster.get() {
         Some(cluster) => cluster,
         None => {
@@ -86,14 +93,26 @@ pub(crate) async fn invite(
         .iter()
         .filter_map(|(node, address)| NodeAddress::new(&address.to_string(), *node).ok())
         .collect();
-    let ticket = blocking(move || {
-        cluster
-            .context
-            .members
-            .issue_ticket(terms, request.uses, addresses)
-    });
-    let ticket = ticket.await?.to_text();
-    Ok(InviteReply { ticket })
+    let ticket = cluster
+        .member
+        .blocking(move |member| -> Result<_, Failure> {
+            let ClusterContext { members, log, .. } = &member.context;
+            let not_after = terms.not_after;
+            let ticket = members.issue_ticket(terms, request.uses, addresses)?;
+            if let Some(person) = person {
+                let ticket = ticket.key().id();
+                let note = members.sign_note(AdminFact::TicketFor {
+                    ticket,
+                    person,
+                    not_after,
+                })?;
+                log.append(vec![note]).wait()?;
+            }
+            Ok(ticket.to_text())
+        });
+    let ticket = ticket.await?;
+    let reach = ticket_reach(&ticket);
+    Ok(InviteReply { ticket, reach })
 }
 
 /// Requests that an administrator give this member the rights of a ticket.

@@ -20,6 +20,7 @@ use crate::cluster::network::addresses::own_addresses;
 use crate::cluster::network::names::{NodeLabel, agent_string};
 use crate::service::Services;
 use crate::service::cluster::Cluster;
+use crate::service::members::people;
 use crate::sys::clock::unix_now;
 
 /// Lists the other nodes. The list is empty outside a cluster.
@@ -48,6 +49,9 @@ pub(crate) fn peer_views(services: &Services) -> Vec<PeerView> {
     for ban in &status.bans {
         nodes.entry(ban.node).or_default().ban = Some(ban);
     }
+    for (node, people) in people::by_machine(&cluster) {
+        nodes.entry(node).and_modify(|facts| facts.people = people);
+    }
     nodes.retain(|node, _| *node != cluster.context.me && !cluster.context.view.is_revoked(*node));
     let view = |(node, facts)| peer_view(&cluster, node, &facts, services.started_at);
     nodes.into_iter().map(view).collect()
@@ -58,6 +62,9 @@ pub(crate) fn own_view(services: &Services) -> Option<PeerView> {
     let cluster = services.cluster.get()?;
     let facts = KnownPeerFacts {
         member: cluster.context.members.effective_certificate(),
+        people: people::by_machine(&cluster)
+            .remove(&cluster.context.me)
+            .unwrap_or_default(),
         ..KnownPeerFacts::default()
     };
     let NodeLabel { name, version, .. } =
@@ -81,6 +88,7 @@ pub(crate) fn own_view(services: &Services) -> Option<PeerView> {
 #[derive(Default)]
 struct KnownPeerFacts<'a> {
     member: Option<Certificate>,
+    people: Vec<String>,
     left_at: Option<u64>,
     peer: Option<&'a PeerInfo>,
     ban: Option<&'a PeerBan>,
@@ -111,6 +119,7 @@ fn peer_view(cluster: &Cluster, node: NodeId, facts: &KnownPeerFacts, started_at
     PeerView {
         node,
         name,
+        people: facts.people.clone(),
         version,
         address: address.or_else(|| Some(cluster.member.addresses.address_of(&node)?.to_string())),
         direction: peer.map(|peer| peer.direction),
