@@ -15,6 +15,7 @@ jobs:
       - uses: ./cli/packaging/action
         with:
           ticket: ${{ secrets.ATTIC_NODE_TICKET }}
+          cache: ci # a team cache, which laptops cannot write
           exclude: "*-disk-image"
           size-max: 2 GiB
       - run: nix build
@@ -28,6 +29,6 @@ jobs:
       - uses: actions/checkout@v5
       - uses: ./cli/packaging/action
         with:
-          cache: main
+          cache: ci
           endpoint: https://cache.example.org
       - run: nix build

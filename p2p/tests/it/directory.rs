@@ -24,6 +24,7 @@ use proptest::prelude::*;
 
 use crate::cluster::{ClusterFixture, TestLogWriter, del, del_for, node, path_hash, tag};
 
+mod admin_notes;
 mod ended_jobs;
 mod fewer_rights;
 mod jobs;

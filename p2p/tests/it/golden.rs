@@ -16,6 +16,7 @@ use attic_p2p::ids::{CacheId, ClusterId, ManifestId, NodeId, RecordId};
 use attic_p2p::log::MemoryLog;
 use attic_p2p::membership::Role;
 use attic_p2p::membership::address::NodeAddress;
+use attic_p2p::membership::admin_note::{AdminFact, AdminNote};
 use attic_p2p::membership::certificate::{
     CertIssuer, Certificate, CertificateSubject, DelegatedKeyUsage, Delegation,
 };
@@ -424,6 +425,8 @@ fn golden_records() {
         Role::Member,
         Scopes::read_all(),
     );
+    let cluster = rights.cluster;
+    let note = |fact| Record::AdminNote(Signed::new(AdminNote { cluster, fact }, &owner));
     let fork = ForkProof::between(&segment(2, 1), &segment(2, 2)).unwrap();
     for (name, record) in [
         ("member", Record::Member(certificate(3))),
@@ -437,6 +440,33 @@ fn golden_records() {
             Record::Cache(Signed::new(rotated, &owner)),
         ),
         ("rights", Record::Rights(Signed::new(rights, &owner))),
+        (
+            "note-team-cache",
+            note(AdminFact::TeamCache {
+                cache: CacheId::from_bytes([4; 16]),
+                version: 2,
+                is_set: true,
+            }),
+        ),
+        (
+            "note-ticket-for",
+            note(AdminFact::TicketFor {
+                ticket: node(5),
+                person: "Zoë".to_owned(),
+                not_after: UnixTime(9),
+            }),
+        ),
+        (
+            "note-used-by",
+            note(AdminFact::UsedBy {
+                ticket: node(5),
+                node: node(3),
+            }),
+        ),
+        (
+            "note-used-by-jobs",
+            note(AdminFact::UsedByJobs { ticket: node(5) }),
+        ),
         ("grant-read", grant(CacheRight::Read)),
         ("grant-sign", grant(CacheRight::Sign)),
         ("grant-own", grant(CacheRight::Own)),

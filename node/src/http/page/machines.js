@@ -202,7 +202,7 @@ function invitation() {
     update(result,
       prose("Run this on the new machine within 7 days:"),
       snippet(command),
-      prose("It asks for this ticket, which works once. Treat it like a password."),
+      prose("It asks for this ticket. It works once; treat it like a password."),
       snippet(ticket),
       prose(reach),
       note("On NixOS, the command prints the options for the module instead."),

@@ -35,6 +35,7 @@ mod sharing;
 mod stolen;
 mod sudo;
 mod team;
+mod team_caches;
 mod token;
 mod tutorial;
 mod with_chromium;
@@ -123,6 +124,17 @@ fn fetch(machine: &DebianContainer, path: &str) {
     machine
         .user(&format!("nix-store --realise {path}"))
         .succeeds();
+}
+
+/// Runs a command on a terminal, and types `ticket` there in two lines, as a mail would have wrapped it.
+#[track_caller]
+fn enter_ticket(machine: &DebianContainer, command: &str, ticket: &str) {
+    let (start, rest) = ticket.split_at(70);
+    machine
+        .root_ok(&format!(
+            "printf '%s\\n' {start} {rest} | script -qec '{command}' /dev/null"
+        ))
+        .prints("Paste the ticket");
 }
 
 /// Whether the system's settings trust this key.

@@ -6,7 +6,7 @@ use testnet::machine::DebianContainer;
 use testnet::program::{ProgramOutcome, soon, until};
 
 use super::build_once::await_members;
-use super::{MachineLab, await_path, derivation, printed, trusts};
+use super::{MachineLab, await_path, derivation, enter_ticket, printed, trusts};
 use crate::docs::{command, example, recipe};
 
 const PAGE: &str = "operations/recovery.md";
@@ -35,7 +35,7 @@ impl Office {
         let ticket = server.root_ok(on_server).into_lines().pop().unwrap();
         office.add_bucket(&server);
         for laptop in [&anna, &ben] {
-            laptop.root_ok(&install_with("TICKET").replace("TICKET", &ticket));
+            laptop.root_ok(&format!("echo {ticket} | {}", install_with("install - ")));
         }
         await_members(&server, 2);
         step(&server, "Prepare", "cluster backup", &[]);
@@ -223,7 +223,7 @@ fn the_members_form_a_new_cluster_without_any_copy_of_the_key_with_garage() {
     ben.root_ok("systemctl start attic-node");
     assert_needs_force(&ben, "only-bens", "leave");
     step(&ben, LOST_ADMIN, "leave", &[]);
-    step(&ben, LOST_ADMIN, "install TICKET", &[("TICKET", &ticket)]);
+    enter_ticket(&ben, &command(PAGE, LOST_ADMIN, "install -"), &ticket);
     office.assert_recovered(&anna, &ben);
 }
 
@@ -238,7 +238,7 @@ fn the_bucket_and_the_backup_outlast_all_nodes_with_garage() {
     step(&new, "Every node is lost", "doctor", &[]);
     step(&new, "Every node is lost", "revoke", &[("NODE", "server")]);
     let ticket = ticket_from(new.root_ok(&install_with("invite")));
-    laptop.root_ok(&install_with("TICKET").replace("TICKET", &ticket));
+    laptop.root_ok(&format!("echo {ticket} | {}", install_with("install - ")));
     office.assert_recovered(&new, &laptop);
 }
 
@@ -251,9 +251,11 @@ fn the_office_moves_to_a_new_cluster_after_the_theft_of_its_server_with_garage()
     anna.root_ok("cp /mnt/office.backup .");
     office.add_bucket(&anna);
     step(&anna, LOST_ADMIN, "cluster restore", &[]);
-    let values = [("NODE", "server"), ("CACHE", "main")];
-    step(&anna, STOLEN_MEMBER, "revoke", &values);
-    step(&anna, STOLEN_MEMBER, "--by-member", &values).prints("nightly");
+    let revoke = command(PAGE, STOLEN_MEMBER, "revoke").replace("NODE", "server --no-confirm");
+    anna.root(&revoke)
+        .exits_with(1)
+        .prints("nightly")
+        .prints("cluster refound");
     let start_over = command(PAGE, STOLEN_ADMIN, "uninstall");
     // Ben misses Anna's departure, so his node still counts her as a member.
     ben.root_ok("systemctl stop attic-node");
@@ -271,7 +273,11 @@ fn the_office_moves_to_a_new_cluster_after_the_theft_of_its_server_with_garage()
         .fails()
         .prints("cannot hand its paths over");
     ben.root_ok("systemctl start attic-node");
-    step(&ben, STOLEN_ADMIN, "uninstall", &[("TICKET", &ticket)]);
+    enter_ticket(
+        &ben,
+        &start_over.replace("--purge", "--purge --no-confirm"),
+        &ticket,
+    );
     assert_eq!(printed(ben.root(options)), before);
     assert!(!trusts(&ben, &stolen_key) && !is_listed(&ben, &thiefs));
     office.assert_recovered(&anna, &ben);
@@ -324,18 +330,8 @@ fn damage_a_secret_a_leaked_token_and_a_stolen_laptop_are_undone_with_garage() {
     // Anna's earlier push goes too, unless a colleague has pushed it as well.
     office.paths = vec![push_durable(&ben, "bens")];
     drop(anna);
-    let values = [("NODE", "anna"), ("CACHE", "main")];
-    step(&server, STOLEN_MEMBER, "revoke", &values);
-    step(&server, STOLEN_MEMBER, "--by-member", &values);
     let old_key = printed(step(&server, "Signing keys", "key show", &[]));
-    step(&server, "Signing keys", "key rotate", &[]);
-    let (old_name, _) = old_key.split_once(':').unwrap();
-    step(
-        &server,
-        "Signing keys",
-        "key retire",
-        &[("main-d3fa8988", old_name)],
-    );
+    step(&server, STOLEN_MEMBER, "revoke", &[("NODE", "anna")]).prints("What is left for you");
     office.garage.replace_key();
     office.write_access_key(&server);
     until("Nix to distrust the old key", || !trusts(&ben, &old_key));

@@ -7,7 +7,7 @@ use testnet::nix::{NixClient, NixKeyPair, random_path};
 use testnet::program::until;
 
 use super::build_once::{await_members, start_waiting};
-use super::{MachineLab, await_path, fetch, printed, wait_for_output};
+use super::{MachineLab, await_path, enter_ticket, fetch, printed, wait_for_output};
 use crate::docs::{example, recipe, repository};
 
 #[test]
@@ -20,7 +20,7 @@ fn an_office_downloads_and_builds_once_and_keeps_builds_for_a_time() {
     let (on_server, on_laptop) = recipe.split_at(recipe.find("# on each laptop").unwrap());
     let ticket = server.root_ok(on_server).into_lines().pop().unwrap();
     for laptop in [&anna, &ben] {
-        laptop.root_ok(&on_laptop.replace("TICKET", &ticket));
+        enter_ticket(laptop, on_laptop, &ticket);
     }
     for machine in [&server, &anna, &ben] {
         await_members(machine, 2);

@@ -10,7 +10,7 @@ use testnet::program::{self, until};
 
 use super::build_once::await_members;
 use super::nixos_cache::FakeNixosCache;
-use super::{BY_SUDO, MachineLab, await_path, printed, wait_for_output};
+use super::{BY_SUDO, MachineLab, await_path, enter_ticket, printed, wait_for_output};
 use crate::docs::{recipe, repository};
 
 #[test]
@@ -226,7 +226,7 @@ impl TeamMachines {
         self.server
             .root_ok("attic-node cache create team --private");
         for laptop in [&self.anna, &self.ben] {
-            laptop.root_ok(&on_laptop.replace("TICKET", &ticket));
+            enter_ticket(laptop, on_laptop, &ticket);
             until("the private cache", || {
                 laptop.root("attic-node cache info team").status.success()
             });
