@@ -204,6 +204,8 @@ pub(crate) struct RevokeArgs {
     #[arg(required_unless_present = "person")]
     pub(crate) peer: Option<String>,
     /// Revoke all machines and tickets of this person from `invite --for`, and all tokens with this subject
+    ///
+    /// Upper and lower case count as the same.
     #[arg(long = "for", value_name = "NAME", conflicts_with = "peer")]
     pub(crate) person: Option<String>,
     /// Also quarantine what it has pushed, and then replace the signing keys that it had

@@ -205,9 +205,13 @@ fn warn_of_node_local_settings(ui: &Ui, settings: &CacheSettingsArgs, view: &Cac
     let given = given.join(", ");
     if view.shared {
         ui.warn(format_args!("set only on this node: {given}"));
+        let name = view.founded_as.as_ref().unwrap_or(&view.name);
+        let place = match settings.quota {
+            Some(_) => "on each member that should have it",
+            None => "on an administrator, to set it for all members",
+        };
         ui.hint(format_args!(
-            "give the same to `attic-node cache configure {}` on each member that should have it",
-            view.founded_as.as_ref().unwrap_or(&view.name)
+            "give the same to `attic-node cache configure {name}` {place}"
         ));
     } else {
         ui.note(format_args!(

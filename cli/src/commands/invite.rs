@@ -2,8 +2,9 @@
 
 use std::collections::BTreeSet;
 
-use attic_node_core::api::advice::{install_command, ticket_reach};
+use attic_node_core::api::advice::install_command;
 use attic_node_core::api::caveats::unmatched_patterns;
+use attic_node_core::api::cluster::ticket_public_addresses;
 use attic_node_core::api::command_hints::NodeLocation;
 use attic_node_core::api::token::CachePattern;
 use attic_node_core::api::{CacheView, InviteRequest};
@@ -80,7 +81,7 @@ fn print_created(ui: &Ui, request: &InviteRequest) {
         None => format!("any number of {}s", request.role),
     };
     if let Some(person) = &request.person {
-        whom += &format!(" of {}", inline(person.trim()));
+        whom += &format!(" ({})", inline(person.trim()));
     }
     let until = date(unix_now().saturating_add(request.expires_seconds));
     let read = patterns_text(&request.read);
@@ -88,6 +89,14 @@ fn print_created(ui: &Ui, request: &InviteRequest) {
     ui.note(format_args!(
         "✅ Created a ticket for {whom}, valid until {until}. Reads: {read}; writes: {write}"
     ));
+}
+
+/// Says from which networks a ticket works.
+fn ticket_reach(ticket: &str) -> String {
+    match ticket_public_addresses(ticket).as_slice() {
+        [] => "The ticket works in the office only. For home and hosted CI, set `http.public-url` and print a new one.".to_owned(),
+        public => format!("The ticket also works from home and hosted CI, at {}", public.join(" or ")),
+    }
 }
 
 /// Returns the patterns that match no cache, and so may be misspelt. `founded_as` is a renamed cache's cluster name.

@@ -3,7 +3,6 @@
 
 use serde::Serialize;
 
-use crate::api::cluster::ticket_public_addresses;
 use crate::api::command_hints::quote;
 use crate::api::tickets::TicketView;
 use crate::api::token::CachePattern;
@@ -55,14 +54,6 @@ pub fn install_command(invitation: &InviteRequest) -> String {
         format!("{command} {OFFICE_OPTIONS} {LAPTOP_CAP}")
     } else {
         command
-    }
-}
-
-/// Says from which networks a ticket works.
-pub fn ticket_reach(ticket: &str) -> String {
-    match ticket_public_addresses(ticket).as_slice() {
-        [] => "The ticket works in the office only. For home and hosted CI, set `http.public-url` and print a new one.".to_owned(),
-        public => format!("The ticket also works from home and hosted CI, at {}", public.join(" or ")),
     }
 }
 

@@ -86,9 +86,6 @@ pub struct InviteRequest {
 pub struct InviteReply {
     /// The ticket, one word. Anyone holding it can join, so `Debug` omits it.
     pub ticket: String,
-    /// A sentence that says from which networks the ticket works.
-    #[serde(default)]
-    pub reach: String,
 }
 
 impl Debug for InviteReply {
@@ -783,10 +780,7 @@ mod tests {
             pull: Vec::new(),
             ticket: ticket.clone(),
         };
-        let reply = InviteReply {
-            ticket,
-            reach: String::new(),
-        };
+        let reply = InviteReply { ticket };
         assert!(!format!("{request:?} {reply:?}").contains("secret"));
     }
 }

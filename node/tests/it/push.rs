@@ -439,8 +439,9 @@ async fn nothing_leaks_after_the_lease() {
 
     // Never committed.
     let abandoned = SamplePath::noise("abandoned", 2_000_000);
+    let cut = chunks(&abandoned.nar);
     let push = PushClient::begin(&node, &[&abandoned]).await;
-    push.send(&chunks(&abandoned.nar)).await.expect(200);
+    push.send(&cut).await.expect(200);
     // Committed, and refused.
     let lying = SamplePath::noise("lying", 2_000_000);
     let other = chunks(&SamplePath::noise("x", 2_000_000).nar);

@@ -83,8 +83,7 @@ impl TheftRecovery {
     /// Takes the steps that follow the revocation.
     pub(super) async fn run(&self, context: &Context, client: &Client) -> Result<()> {
         let ui = &context.ui;
-        let removed = self
-            .quarantine_and_replace_keys(context, client)
+        self.quarantine_and_replace_keys(context, client)
             .await
             .inspect_err(|_| {
                 ui.warn("the machine is revoked, but its thief may still know a valid signing key");
@@ -94,7 +93,7 @@ impl TheftRecovery {
                 ));
             })?;
         ui.note("What is left for you:");
-        let tasks = self.remaining_tasks(removed);
+        let tasks = self.remaining_tasks();
         ui.notes(tasks.iter().map(|task| format!("- {}", ui.advice(task))));
         if self.was_admin {
             let message =
@@ -104,21 +103,15 @@ impl TheftRecovery {
         Ok(())
     }
 
-    /// Returns the number of quarantined paths.
-    async fn quarantine_and_replace_keys(
-        &self,
-        context: &Context,
-        client: &Client,
-    ) -> Result<usize> {
+    async fn quarantine_and_replace_keys(&self, context: &Context, client: &Client) -> Result<()> {
         let ui = &context.ui;
-        let (mut all_removed, mut all_doubtful) = (0, 0);
+        let mut all_doubtful = 0;
         for cache in &self.written_caches {
             let (removed, doubtful) = quarantine_members(context, cache, &self.nodes).await?;
             ui.note(format_args!(
                 "✅ Quarantined {} in \"{cache}\"",
                 count(removed as u64, "path")
             ));
-            all_removed += removed;
             if self.keys_to_replace.contains(cache) {
                 all_doubtful += doubtful;
             }
@@ -143,10 +136,10 @@ impl TheftRecovery {
             ));
             show_caveats(ui, &caveats);
         }
-        Ok(all_removed)
+        Ok(())
     }
 
-    fn remaining_tasks(&self, removed: usize) -> Vec<String> {
+    fn remaining_tasks(&self) -> Vec<String> {
         let mut tasks = Vec::new();
         if self.had_bucket {
             tasks.push("Replace the bucket's access key.".to_owned());
@@ -162,11 +155,11 @@ impl TheftRecovery {
                 "Check `attic-node pin list {cache}`, and push again what the thief has removed."
             ));
         }
-        if removed > 0 {
+        if !self.written_caches.is_empty() {
             tasks.push("Where Nix has fetched a bad path, delete it: `nix-store --delete $(nix-store --query --referrers-closure PATH)`.".to_owned());
         }
         if !self.keys_to_replace.is_empty() {
-            tasks.push("Installed machines get the new keys by themselves. On all others, run `attic-node use CACHE` again.".to_owned());
+            tasks.push("Installed machines get the new keys within a minute, and fetch nothing from these caches until then. On all others, run `attic-node use CACHE` again.".to_owned());
         }
         tasks.push("Replace the secrets in the private paths that the machine had.".to_owned());
         tasks

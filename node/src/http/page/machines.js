@@ -197,14 +197,14 @@ function invitation() {
     };
     const command = await call("POST advice/install", [], terms);
     const before = about.in_cluster || shown ? await call("GET cluster/tickets") : [];
-    const { ticket, reach } = await call("POST cluster/invites", [], terms);
+    const { ticket } = await call("POST cluster/invites", [], terms);
     shown = (await call("GET cluster/tickets")).find(({ id }) => !before.some((old) => old.id === id))?.id;
     update(result,
       prose("Run this on the new machine within 7 days:"),
       snippet(command),
       prose("It asks for this ticket. It works once; treat it like a password."),
       snippet(ticket),
-      prose(reach),
+      note(about.public_url ? `It also works from home, at ${about.public_url}` : "It works only in a network from which the new machine reaches this one."),
       note("On NixOS, the command prints the options for the module instead."),
       !about.service && prose("For a node in the foreground, run `attic-node join -` instead."));
   };

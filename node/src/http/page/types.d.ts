@@ -167,7 +167,7 @@ interface Answers {
   "PUT peers/*/admin": RightsReply;
   "PATCH peers/*/rights": RightsReply;
   "POST peers/*/revoke": Outcome;
-  "POST cluster/invites": { ticket: string; reach: string };
+  "POST cluster/invites": { ticket: string };
   "POST advice/install": string;
   "GET cluster/tickets": Ticket[];
   "POST cluster/tickets/revoke": { unheeding: { node: string; name?: string }[] };

@@ -16,7 +16,6 @@ use url::Host;
 
 use crate::api::ErrorKind;
 use crate::api::admins::TicketRedeemReply;
-use crate::api::advice::ticket_reach;
 use crate::api::cluster::{InviteReply, InviteRequest};
 use crate::api::failure::Failure;
 use crate::cluster::context::ClusterContext;
@@ -111,8 +110,7 @@ pub(crate) async fn invite(
             Ok(ticket.to_text())
         });
     let ticket = ticket.await?;
-    let reach = ticket_reach(&ticket);
-    Ok(InviteReply { ticket, reach })
+    Ok(InviteReply { ticket })
 }
 
 /// Requests that an administrator give this member the rights of a ticket.

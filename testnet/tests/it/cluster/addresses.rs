@@ -54,7 +54,7 @@ fn a_ticket_names_the_reachable_address_among_many_bridges() {
 fn an_open_ticket_names_the_public_member_among_many() {
     let mut cluster = ProcessCluster::joined(5);
     let invite = ["invite", "--open"];
-    cluster[0].run_ok(&invite).prints("names no public address");
+    cluster[0].run_ok(&invite).prints("in the office only");
     // Peers are listed by id, and a ticket has room for three.
     let hub = (1..5)
         .max_by_key(|node| cluster[*node].view().node)

@@ -409,14 +409,13 @@ fn revoke_takes_a_name_or_the_beginning_of_an_id() {
 }
 
 #[test]
-fn revoke_does_not_claim_that_a_member_has_an_open_ticket() {
+fn revoke_leaves_an_open_ticket_that_the_member_has_not_used() {
     let founder = office();
     let _laptop = member(&founder, "laptop");
     founder.run_ok(&["invite", "--open"]);
-    founder
-        .run_ok(&["revoke", "laptop", "--no-confirm"])
-        .prints("if its user knows the open ticket")
-        .prints("also stops the CI jobs");
+    let revoked = founder.run_ok(&["revoke", "laptop", "--no-confirm"]);
+    assert!(!revoked.stderr.contains("open ticket"), "{revoked}");
+    founder.run_ok(&["ticket", "list"]).prints("any number");
 }
 
 /// The id of a node that never was a member.

@@ -186,7 +186,10 @@ fn a_withdrawn_ticket_admits_nobody_at_any_member_and_its_members_stay() {
     );
     withdrawn.prints(&away.to_string()).prints(" is away");
     cluster[0].run_ok(&["ticket", "revoke", &counted, "--no-confirm"]);
-    cluster.join(3, &counted).exits_with(1).prints("withdrawn");
+    cluster
+        .join(3, &counted)
+        .exits_with(1)
+        .prints("ticket is revoked");
     cluster
         .join(3, &open)
         .exits_with(1)
@@ -209,24 +212,13 @@ fn a_withdrawn_ticket_admits_nobody_at_any_member_and_its_members_stay() {
 }
 
 #[test]
-fn revoke_names_the_open_ticket_and_peers_counts_those_who_left() {
-    let cluster = ProcessCluster::new(3);
-    let open = cluster.invite(0, &["--open"]);
-    for node in [1, 2] {
-        cluster.join(node, &open).succeeds();
-    }
-    let [revoked, left] = [1, 2].map(|node| cluster[node].id());
-    cluster[2].run_ok(&["leave", "--no-confirm"]);
+fn peers_lists_a_former_member_in_one_line() {
+    let cluster = ProcessCluster::joined(2);
+    let left = cluster[1].id();
+    cluster[1].run_ok(&["leave", "--no-confirm"]);
     until("the departure", || {
-        cluster[0].run_ok(&["peers"]).stdout.contains("1 node left")
+        cluster[0].run_ok(&["peers"]).stdout.contains(" left at ")
     });
     assert!(!cluster[0].run_ok(&["peers"]).stdout.contains(&left));
     cluster[0].run_ok(&["peers", "--json"]).prints(&left);
-    until("the member's record", || {
-        cluster.peers(0).iter().all(|peer| !peer.read.is_empty())
-    });
-    let id = cluster[0].cli().json(&["ticket", "list"])[0]["id"].clone();
-    cluster[0]
-        .run_ok(&["revoke", &revoked, "--no-confirm"])
-        .prints(&format!("ticket revoke {}", id.as_str().unwrap()));
 }

@@ -158,7 +158,7 @@ fn invite_names_the_url() {
     let site = HttpsFixture::with_own_tls(NO_TCP);
     for args in [&["invite"][..], &["invite", "--open"]] {
         let invited = site.node.run_ok(args);
-        invited.prints("machines join at https://localhost:7747/");
+        invited.prints("from home and hosted CI, at https://localhost:7747/");
     }
 }
 

@@ -280,6 +280,8 @@ fn configuring_one_thing_changes_one_thing() {
     let after = cli.json(&["cache", "info", "main"]);
     let mut expected = before.clone();
     expected["public"] = true.into();
+    // A public `main` is a team cache.
+    expected["team"] = true.into();
     assert_eq!(after, expected);
     assert_eq!(after["priority"], 7);
 }
@@ -473,14 +475,11 @@ fn the_settings_that_no_other_member_gets_are_named() {
     run("cache configure main --quota 1GiB").prints("even if the cache is shared later: --quota");
 
     run("invite");
-    let key = node.public_key("main");
-    run(&format!(
-        "cache configure main --retention-period 30d --skip-signed-by {key}"
-    ))
-    .prints("set only on this node: --skip-signed-by\n")
-    .prints("cache configure main` on each member");
+    run("cache configure main --retention-period 30d --quota 2GiB")
+        .prints("set only on this node: --quota\n")
+        .prints("cache configure main` on each member");
     run("cache create tools --cache-everything --quota 1GiB --priority 9 --json")
-        .prints("set only on this node: --cache-everything, --quota\n");
+        .prints("set only on this node: --quota\n");
     for line in [
         "cache configure tools --priority 8 --keep-references=false",
         "cache create scratch --local --quota 1GiB",
