@@ -10,6 +10,7 @@ mod families; // Lists the newest versions of each package.
 mod halt; // Ends the waits for a write that has failed.
 mod keys;
 mod panics; // Turns sled's panics into errors.
+mod path_filter; // Answers most lookups of absent paths from memory.
 mod reserve; // Preallocates disk space for sled.
 mod seal; // Detects changes to the closed files.
 mod summary; // Keeps each cache's totals and referrers in memory.
@@ -41,6 +42,7 @@ pub use families::FAMILY_NAR_LEN_MIN;
 use families::{DeltaBaseScanState, FamilyTable};
 use halt::{flush_or_halt, halt};
 use panics::catch_panic;
+use path_filter::PathKeyFilter;
 use reserve::IndexDiskReserve;
 use seal::IndexSealGuard;
 pub use summary::CacheTotals;
@@ -143,6 +145,7 @@ pub(crate) struct StoreIndex {
     summaries: CacheSummaryTable,
     /// The newest paths of each family, as candidate bases for deltas.
     families: Mutex<FamilyTable>,
+    path_filter: PathKeyFilter,
 }
 
 impl Drop for StoreIndex {
@@ -194,6 +197,7 @@ impl StoreIndex {
             _seal: IndexSealGuard::new(dir),
             summaries: CacheSummaryTable::open(dir, seal),
             families: Mutex::default(),
+            path_filter: PathKeyFilter::default(),
         })
     }
 
@@ -296,8 +300,8 @@ impl StoreIndex {
         }
         self.replace_path(&path.cache, hash, old.as_ref(), Some(path), || {
             let row = encode(&NumberedRow { seq, row: path });
-            self.paths.insert(key, row)?;
-            Ok(())
+            self.path_filter
+                .add(&key, || Ok(self.paths.insert(&key, row).map(drop)?))
         })?;
         self.paths_by_nar.insert(keys::path_by_nar(path), &[])?;
         self.families.lock().add(path);
@@ -382,6 +386,14 @@ impl StoreIndex {
             drop(summaries);
             thread::yield_now();
         }
+    }
+
+    pub(crate) fn may_have_path(&self, cache: &CacheName, hash: &StorePathHash) -> bool {
+        self.path_filter.may_contain(&keys::path(cache, hash))
+    }
+
+    pub(crate) fn extend_path_filter(&self) -> Result<()> {
+        self.path_filter.scan_page(&self.paths)
     }
 
     /// The number and size of a cache's paths, including those with damaged NARs.

@@ -62,6 +62,7 @@
 
 pub mod atomic_file;
 mod backoff;
+mod bloom;
 pub mod breaker; // Pauses requests to a failing server.
 #[cfg(feature = "backends")]
 pub mod bucket;

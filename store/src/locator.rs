@@ -5,7 +5,7 @@
 //!
 //! - Recent entries, including all entries of open packs, are in memory ([`state`]).
 //! - [`ChunkLocator::maintain`] writes complete packs to a *run* ([`run`]): a file of sorted [pages](page). Its Bloom
-//!   [filter] and its *fence* (the first id of each page) stay in memory. A lookup reads one page of the run that has
+//!   [filter](crate::bloom) and its *fence* (the first id of each page) stay in memory. A lookup reads one page of the run that has
 //!   the chunk, and a page of one in a hundred of the others.
 //! - Runs are merged so that they stay few ([`mod@merge`]).
 //! - A run's `tail` is its metadata. Its *span* is the range of flushes (writes from memory) whose entries it has.
@@ -22,7 +22,6 @@
 //! after the next open. A page that fails its checksum is an error, never a miss.
 
 mod error;
-mod filter;
 mod location;
 mod merge;
 mod page;

@@ -27,10 +27,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use twox_hash::XxHash3_64;
 
+use crate::bloom::{BLOCK_WORDS, BloomFilter, id_word};
 use crate::fields::{array_at, u32_at, u64_at};
 use crate::hash::ChunkId;
 use crate::locator::error::LocatorError;
-use crate::locator::filter::{BLOCK_WORDS, BloomFilter, id_word};
 use crate::locator::location::ChunkLocation;
 use crate::locator::page::{ENTRIES_PER_PAGE, PAGE_LEN, PageEntry, RunPage};
 use crate::pack_id::PackId;

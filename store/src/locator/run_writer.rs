@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use twox_hash::XxHash3_64;
 
 use crate::atomic_file::{AtomicFile, DEFAULT_MODE};
-use crate::locator::filter::{BloomFilter, id_word};
+use crate::bloom::{BloomFilter, id_word};
 use crate::locator::page::{self, ENTRIES_PER_PAGE, PageEntry};
 use crate::locator::run::{FlushSpan, PackEntryCount, RunTail, RunTrailer, SortedRun};
 use crate::pack_id::PackId;

@@ -37,6 +37,11 @@ impl ReopenableIndex {
         self.current.read().clone()
     }
 
+    /// Like `current`, but also returns `None` while the index is being reopened.
+    pub(super) fn try_current(&self) -> Option<Arc<StoreIndex>> {
+        self.current.try_read()?.clone()
+    }
+
     /// Reopens the index, and has `catch_up` replay the rows that it lost. A full disk releases the `emergency_space`.
     pub(super) fn reopen(
         &self,

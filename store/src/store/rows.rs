@@ -80,6 +80,18 @@ impl Store {
         Ok(row.filter(|row| !self.inner.is_damaged(&row.info.nar_hash)))
     }
 
+    /// Returns false only if the cache lacks the path. It never blocks, and knows of most absent paths once
+    /// [`Store::note_miss`] was called a few times for every thousand stored ones.
+    pub fn may_have_path(&self, cache: &CacheName, hash: &StorePathHash) -> bool {
+        let index = self.inner.index.try_current();
+        index.is_none_or(|index| index.may_have_path(cache, hash))
+    }
+
+    /// Lets [`Store::may_have_path`] learn more of the stored paths, after it has failed to spare a lookup.
+    pub fn note_miss(&self) -> Result<()> {
+        self.inner.index()?.extend_path_filter()
+    }
+
     /// Like [`Store::path`], but also finds a path that is withheld or damaged.
     pub fn listed_path(&self, cache: &CacheName, hash: &StorePathHash) -> Result<Option<PathRow>> {
         self.inner.index()?.path(cache, hash)

@@ -77,6 +77,9 @@ async fn from_store(
     if is_zstd && let Some(rendered) = from_memory(services, cache, hash) {
         return Some(rendered);
     }
+    if !services.local.store.may_have_path(&cache.name, &hash) {
+        return None;
+    }
     let (reading, owned) = (Arc::clone(services), Arc::clone(cache));
     let read = services
         .local
@@ -152,6 +155,7 @@ fn render(
     // The epoch, a change counter, is taken first, so that `keep` discards the text if the path changes meanwhile.
     let epoch = local.narinfos.epoch(&key);
     let Some(row) = local.store.path(&cache.name, hash)? else {
+        local.store.note_miss()?;
         return Ok(None);
     };
     let Some(nar) = local.store.nar(&row.info.nar_hash)? else {

@@ -1,4 +1,4 @@
-//! A blocked Bloom filter over chunk ids. Each run has one, so that a lookup can skip the runs without its chunk.
+//! A blocked Bloom filter over BLAKE3 hashes, with which a lookup skips a file that lacks its key.
 //!
 //! An id is the output of a cryptographic hash, so its own bits serve as the filter's hashes: bytes 8 to 15 choose a
 //! block of one cache line, bytes 16 to 23 the bits in it. About one id in a hundred that was never inserted passes.
@@ -8,24 +8,24 @@ use crate::hash::ChunkId;
 
 /// Uses 1.25 to 1.5 bytes of memory per id.
 #[derive(Debug)]
-pub(super) struct BloomFilter {
+pub(crate) struct BloomFilter {
     /// The filter's bits, as a whole number of blocks.
-    pub(super) words: Vec<u64>,
+    pub(crate) words: Vec<u64>,
 }
 
 impl BloomFilter {
-    pub(super) fn with_capacity(ids: u64) -> Self {
+    pub(crate) fn with_capacity(ids: u64) -> Self {
         let blocks = (ids * BITS_PER_ID).div_ceil(BLOCK_BITS);
         Self {
             words: vec![0; blocks as usize * BLOCK_WORDS],
         }
     }
 
-    pub(super) fn blocks(&self) -> u32 {
+    pub(crate) fn blocks(&self) -> u32 {
         (self.words.len() / BLOCK_WORDS) as u32
     }
 
-    pub(super) fn insert(&mut self, id: &ChunkId) {
+    pub(crate) fn insert(&mut self, id: &ChunkId) {
         let start = self.block_start(id);
         if let Some(block) = self.words.get_mut(start..start + BLOCK_WORDS) {
             for (word, mask) in probes(id) {
@@ -35,7 +35,7 @@ impl BloomFilter {
     }
 
     /// `false` if the id was surely not inserted.
-    pub(super) fn may_contain(&self, id: &ChunkId) -> bool {
+    pub(crate) fn may_contain(&self, id: &ChunkId) -> bool {
         let start = self.block_start(id);
         match self.words.get(start..start + BLOCK_WORDS) {
             Some(block) => probes(id).all(|(word, mask)| block[word] & mask != 0),
@@ -60,12 +60,12 @@ fn probes(id: &ChunkId) -> impl Iterator<Item = (usize, u64)> {
 }
 
 /// The `n`-th eight bytes of an id.
-pub(super) fn id_word(id: &ChunkId, n: usize) -> u64 {
+pub(crate) fn id_word(id: &ChunkId, n: usize) -> u64 {
     u64::from_be_bytes(array_at(id.as_bytes(), n * 8))
 }
 
 /// Words of a block: 64 bytes, one cache line.
-pub(super) const BLOCK_WORDS: usize = 8;
+pub(crate) const BLOCK_WORDS: usize = 8;
 const BLOCK_BITS: u64 = 512;
 /// Ten bits per id and seven probes give about one false positive in a hundred.
 const BITS_PER_ID: u64 = 10;
