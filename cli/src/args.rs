@@ -84,7 +84,7 @@ pub(crate) struct GlobalArgs {
 pub(crate) enum CliCommand {
     /// Make this machine use the cache (run with sudo)
     ///
-    /// Starts the node as a service, joins the cluster of the ticket, adds the public caches to the
+    /// Starts the node as a service, joins the cluster of the ticket, adds the team caches to the
     /// system's nix.conf, and checks that Nix substitutes from them. Running builds are not
     /// interrupted. Can be repeated. On NixOS and nix-darwin it prints a module instead.
     Install(InstallArgs),
