@@ -55,6 +55,28 @@ fn machines_use_a_team_cache_until_its_mark_is_lifted_and_their_own_choices_stay
 }
 
 #[test]
+fn a_module_that_follows_main_gets_the_team_caches_and_one_that_names_another_cache_does_not() {
+    let mut lab = MachineLab::new();
+    let machine = lab.machine();
+    machine.root_ok("attic-node install; systemctl stop attic-node-follow");
+    let plain = create(&machine, "plain", "--public");
+    let ci = create(&machine, "ci", "--team");
+    let main = printed(machine.root("attic-node key show main"));
+    for (followed, expected) in [("main", [true, true, false]), ("ci", [false, true, false])] {
+        let file = format!("/etc/nix/{followed}.conf");
+        machine.root_ok(&format!(
+            "systemd-run attic-node follow --file {file} --cache {followed}"
+        ));
+        let lines = || machine.root(&format!("cat {file}")).stdout;
+        until("the file to be written", || lines().contains(&ci));
+        assert_eq!(
+            [&main, &ci, &plain].map(|key| lines().contains(key)),
+            expected
+        );
+    }
+}
+
+#[test]
 fn ci_runs_the_check_that_a_laptop_has_passed_and_the_laptop_fetches_its_builds() {
     const HEADING: &str = "CI trusts only itself";
     let mut lab = MachineLab::new();

@@ -39,6 +39,32 @@ fn a_view_that_is_opened_while_the_node_is_down_loads_once_it_is_back() {
 }
 
 #[test]
+fn a_persons_name_stays_text_and_her_ticket_can_be_withdrawn() {
+    const NAME: &str = "<img src=x> `Zoë` 李";
+    let nodes = ProcessCluster::new(3);
+    nodes.admit(1, &["--for", NAME]);
+    let browser = sign_in(&nodes[0]);
+    browser.press("Machines");
+    browser.wait_for_text(&format!("belongs to {NAME}"));
+    browser.wait_for_text("used by ");
+    browser.submit("Person", "Bob");
+    let text = browser.wait_for_text("sudo attic-node install -");
+    let ticket = text
+        .split_whitespace()
+        .find(|word| word.starts_with("attic1"))
+        .unwrap();
+    browser.wait_for_text("for Bob");
+    assert_eq!(
+        browser.evaluate("document.querySelectorAll('main img').length"),
+        0
+    );
+    browser.press("Withdraw");
+    browser.press("Yes, withdraw");
+    browser.wait_for_text("Withdrew the ticket");
+    nodes.join(2, ticket).fails().prints("revoked");
+}
+
+#[test]
 fn views_follow_the_caches_and_an_invitation_offers_no_local_one() {
     let nodes = ProcessCluster::joined(1);
     let browser = sign_in(&nodes[0]);
