@@ -32,7 +32,8 @@ pub enum PathAction {
     /// Promise the stored version and write its record again, with the time of its push.
     Announce,
     /// Fetch the connected members' logs, and plan again. If the path is still needed then, announce its
-    /// [return](crate::directory::find_needed). Logs arrive in any order, so a referrer or a pin may only seem alive.
+    /// [return](crate::directory::returns::find_needed). Logs arrive in any order, so a referrer or a pin may
+    /// only seem alive.
     Return,
     Promise,
     /// Show in `status` that the cluster is missing the record, and that this node may not write it.
