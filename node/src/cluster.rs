@@ -38,3 +38,4 @@ pub(crate) mod requests;
 pub(crate) mod slot;
 pub(crate) mod start;
 pub(crate) mod tasks;
+pub(crate) mod ticket_uses;

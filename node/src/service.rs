@@ -52,6 +52,7 @@ pub(crate) mod errors;
 mod keyless;
 pub(crate) mod members;
 pub(crate) mod peer_requests;
+pub(crate) mod people;
 pub mod prerequisites;
 pub(crate) mod public_url;
 pub(crate) mod push;

@@ -48,7 +48,6 @@ use crate::record::{
 use crate::segment::ForkProof;
 use crate::signed::Signed;
 
-pub use crate::directory::admin_notes::{TeamMark, TicketHistory};
 pub use crate::directory::author::LogTip;
 pub(crate) use crate::directory::author::{NODES_MAX, log_dependencies};
 pub use crate::directory::changes::{DirectoryChange, FoldResult};
@@ -58,7 +57,7 @@ pub use crate::directory::repeats::RecordsToRepeat;
 
 pub use crate::directory::views::{
     CacheView, PathRetentionInfo, PathStatus, PinView, PushResponsibility, RecordLiveness,
-    RenewalOfRemovedPush, fallback_names,
+    RenewalOfRemovedPush, TeamMark, TicketHistory, fallback_names,
 };
 
 mod admin_notes;

@@ -62,7 +62,6 @@
 
 pub mod atomic_file;
 mod backoff;
-mod bloom;
 pub mod breaker; // Pauses requests to a failing server.
 #[cfg(feature = "backends")]
 pub mod bucket;
@@ -102,6 +101,8 @@ mod cap_thresholds;
 mod fields; // Reads little-endian fields.
 mod text_form;
 
+#[cfg(feature = "backends")]
+mod bloom;
 #[cfg(feature = "backends")]
 mod collect;
 #[cfg(feature = "backends")]

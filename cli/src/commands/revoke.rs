@@ -12,10 +12,10 @@ use crate::args::cluster::RevokeArgs;
 use crate::client::Client;
 use crate::context::Context;
 use crate::exit::Result;
-use crate::input::members::{find_known, find_member, name_of, require_cluster, short_id};
+use crate::input::members::{find_known, find_member, name_of, require_cluster};
 use crate::show::caveats::show_caveats;
-use crate::show::cluster::name_or_id;
-use crate::ui::{Ui, inline, unix_now};
+use crate::show::cluster::{describe_machine, name_or_id};
+use crate::ui::{Ui, unix_now};
 
 mod person;
 mod theft;
@@ -46,14 +46,14 @@ pub(super) async fn run(context: &Context, args: &RevokeArgs) -> Result<()> {
         (_, Some(theft)) => {
             let whom = person
                 .as_ref()
-                .map_or_else(|| describe(&machines[0]), Belongings::describe);
+                .map_or_else(|| describe_machine(&machines[0]), Belongings::describe);
             theft.show_plan(ui, &whom);
             "Take these steps? They cannot be undone.".to_owned()
         }
         (Some(person), None) => format!("Revoke {} for good?", person.describe()),
         (None, None) => format!(
             "Revoke {}? It can never rejoin under this id.",
-            describe(&machines[0])
+            describe_machine(&machines[0])
         ),
     };
     ui.confirm(args.confirm, question)?;
@@ -135,14 +135,6 @@ fn announce(ui: &Ui, nodes: &[NodeId], plans: &[RevocationPlan]) -> Vec<Caveat> 
 fn add_new(caveats: &mut Vec<Caveat>, mut more: Vec<Caveat>) {
     more.retain(|caveat| !caveats.contains(caveat));
     caveats.extend(more);
-}
-
-/// Members choose their own names, and two may have the same.
-fn describe(machine: &KnownNode) -> String {
-    match &machine.name {
-        Some(name) => format!("{} ({})", inline(name), short_id(machine.node)),
-        None => machine.node.to_string(),
-    }
 }
 
 fn show_revoked(ui: &Ui, machine: &KnownNode, reply: &RevokeReply) {

@@ -1,7 +1,7 @@
 //! `ticket list | revoke`: lists and withdraws tickets.
 
 use attic_node_core::api::NodeId;
-use attic_node_core::api::tickets::{TicketRevoke, TicketView, UnawareMember, ticket_id};
+use attic_node_core::api::tickets::{TicketRevoke, TicketView, ticket_id};
 
 use crate::args::cluster::{TicketCommand, TicketRevokeArgs};
 use crate::client::Client;
@@ -9,9 +9,8 @@ use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::date;
 use crate::input::ticket;
-use crate::show;
-use crate::show::cluster::no_key_suffix;
-use crate::ui::{Ui, inline};
+use crate::show::cluster::{no_key_suffix, warn_of_unaware};
+use crate::ui::inline;
 
 pub(super) async fn run(context: &Context, subcommand: TicketCommand) -> Result<()> {
     let client = context.client()?;
@@ -96,14 +95,4 @@ async fn revoke(context: &Context, client: &Client, args: &TicketRevokeArgs) -> 
     ));
     warn_of_unaware(ui, &reply.unheeding);
     Ok(())
-}
-
-/// Any member can admit nodes, so this names those that do not know of a withdrawal.
-pub(super) fn warn_of_unaware(ui: &Ui, members: &[UnawareMember]) {
-    for member in members {
-        let name = show::cluster::member_label(ui, member.node, member.name.as_deref());
-        ui.warn(format_args!(
-            "{name} is away, and admits the ticket's holders until it meets another member"
-        ));
-    }
 }

@@ -4,12 +4,15 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use attic_node_core::api::caveats::unheard_until;
+use attic_node_core::api::pushers::KnownNode;
+use attic_node_core::api::tickets::UnawareMember;
 use attic_node_core::api::token::CachePattern;
 use attic_node_core::api::{CacheView, LeaveReply, NodeId, RevocationEvidence};
 
 use crate::client::Client;
 use crate::format::{count, suffix};
-use crate::ui::Ui;
+use crate::input::members::short_id;
+use crate::ui::{Ui, inline};
 
 /// Reports that this node has left its cluster, and warns of the data that no other member has taken over.
 pub(crate) fn show_left(ui: &Ui, name: &str, reply: &LeaveReply) {
@@ -90,6 +93,24 @@ pub(crate) fn member_label(ui: &Ui, node: NodeId, name: Option<&str>) -> String 
         Some(name) if ui.message_screen().is_some() => name.to_owned(),
         Some(name) => format!("{name} ({node})"),
         None => node.to_string(),
+    }
+}
+
+/// Members choose their own names, and two may have the same.
+pub(crate) fn describe_machine(machine: &KnownNode) -> String {
+    match &machine.name {
+        Some(name) => format!("{} ({})", inline(name), short_id(machine.node)),
+        None => machine.node.to_string(),
+    }
+}
+
+/// Any member can admit nodes, so this names those that do not know of a withdrawal.
+pub(crate) fn warn_of_unaware(ui: &Ui, members: &[UnawareMember]) {
+    for member in members {
+        let name = member_label(ui, member.node, member.name.as_deref());
+        ui.warn(format_args!(
+            "{name} is away, and admits the ticket's holders until it meets another member"
+        ));
     }
 }
 

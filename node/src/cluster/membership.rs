@@ -6,4 +6,3 @@ pub(crate) mod join;
 pub(crate) mod members;
 pub(crate) mod reader_keys;
 mod server_probe;
-pub(crate) mod ticket_uses;

@@ -1,6 +1,7 @@
 //! Converts the errors of the lower layers into a [`Failure`], which has the status and message for the client.
 
 use attic_p2p::ids::NodeId;
+use attic_p2p::membership::genesis::ClusterKey;
 use attic_p2p::membership::ticket::TicketError;
 use attic_store::StoreError;
 
@@ -14,6 +15,11 @@ use crate::cluster::log_writer::CommitError;
 use crate::cluster::membership::members::MemberAdminError;
 use crate::cluster::replica::change_error::LogChangeError;
 use crate::service::cluster::Cluster;
+
+pub(crate) fn require_admin(cluster: &Cluster) -> Result<ClusterKey, Failure> {
+    let key = cluster.context.members.admin_key();
+    key.map_err(|error| add_admin_hint(cluster, error.into()))
+}
 
 impl From<CacheError> for Failure {
     fn from(error: CacheError) -> Self {

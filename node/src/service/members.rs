@@ -11,7 +11,6 @@ pub(crate) mod first_sync;
 mod former_id;
 pub(crate) mod joining;
 pub(crate) mod membership;
-pub(crate) mod people;
 pub(crate) mod progress;
 pub(crate) mod recovery;
 pub(crate) mod refound;

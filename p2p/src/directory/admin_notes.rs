@@ -1,29 +1,13 @@
 //! Answers queries from the administrators' [notes](crate::membership::admin_note).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use crate::directory::{Directory, DirectoryChange};
+use crate::directory::Directory;
+use crate::directory::changes::DirectoryChange;
+use crate::directory::views::{TeamMark, TicketHistory};
 use crate::ids::{CacheId, NodeId};
 use crate::membership::admin_note::{AdminFact, AdminNote, NoteSubject};
-use crate::membership::time::UnixTime;
 use crate::signed::Signed;
-
-/// The latest decision on whether a cache is a team cache.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct TeamMark {
-    pub version: u32,
-    pub is_set: bool,
-}
-
-/// Whose a ticket is, and who has used it.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct TicketHistory {
-    pub person: Option<String>,
-    /// When the ticket expires. This is known only if it names a person.
-    pub not_after: Option<UnixTime>,
-    pub nodes: BTreeSet<NodeId>,
-    pub is_used_by_jobs: bool,
-}
 
 impl Directory {
     /// Returns `None` for a cache that was never marked.

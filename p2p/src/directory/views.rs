@@ -1,10 +1,29 @@
 //! The result types of queries to the directory.
 
+use std::collections::BTreeSet;
+
 use attic_store::{CacheName, StorePathHash};
 
-use crate::ids::{CacheId, RecordId};
+use crate::ids::{CacheId, NodeId, RecordId};
 use crate::membership::time::UnixTime;
 use crate::record::{CacheConfig, PathRecord, Pin, RemovalReason};
+
+/// The latest decision on whether a cache is a team cache.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TeamMark {
+    pub version: u32,
+    pub is_set: bool,
+}
+
+/// Whose a ticket is, and who has used it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct TicketHistory {
+    pub person: Option<String>,
+    /// When the ticket expires. This is known only if it names a person.
+    pub not_after: Option<UnixTime>,
+    pub nodes: BTreeSet<NodeId>,
+    pub is_used_by_jobs: bool,
+}
 
 /// How far one member is responsible for having pushed a path, from the least to the most.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

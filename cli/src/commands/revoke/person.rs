@@ -7,11 +7,10 @@ use attic_node_core::api::pushers::KnownNode;
 use attic_node_core::api::tickets::{TicketRevoke, is_same_person};
 use attic_node_core::api::token::TokenRevoke;
 
-use super::describe;
 use crate::client::Client;
-use crate::commands::ticket::warn_of_unaware;
 use crate::exit::{CliError, Result};
 use crate::format::count;
+use crate::show::cluster::{describe_machine, warn_of_unaware};
 use crate::ui::{Ui, inline};
 
 /// The machines, tickets and tokens of one person.
@@ -62,7 +61,7 @@ impl Belongings {
 
     pub(super) fn describe(&self) -> String {
         let name = inline(&self.name);
-        let machines: Vec<String> = self.machines.iter().map(describe).collect();
+        let machines: Vec<String> = self.machines.iter().map(describe_machine).collect();
         match machines.as_slice() {
             [] => format!("all tickets and tokens of {name}, who has no machine"),
             _ => format!(

@@ -12,12 +12,12 @@ use attic_store::CacheName;
 use crate::args::cluster::RevokeArgs;
 use crate::args::flags::ConfirmArgs;
 use crate::client::Client;
-use crate::commands::rm::quarantine_members;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::count;
 use crate::shell::quote;
 use crate::show::caveats::show_caveats;
+use crate::steps::removal::quarantine_members;
 use crate::ui::Ui;
 
 pub(super) struct TheftRecovery {

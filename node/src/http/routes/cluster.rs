@@ -13,9 +13,8 @@ use crate::api::cluster::{
 };
 use crate::api::tickets::{Person, RevocationPlan, TicketRevokeReply, TicketView};
 use crate::http::request::{ApiResult, AppState, CreatedResult};
-use crate::service::members::{
-    joining, membership, people, revocation, ticket_withdrawals, tickets,
-};
+use crate::service::members::{joining, membership, revocation, ticket_withdrawals, tickets};
+use crate::service::people;
 use crate::service::status::about::machine_shell;
 use crate::service::status::peers::{own_view, peer_views};
 use crate::service::status::{health_reports, overview};

@@ -14,9 +14,9 @@ use crate::cluster::context::ClusterContext;
 use crate::cluster::files::ClusterFileError;
 use crate::cluster::log_writer::HasLogWriter;
 use crate::cluster::member::Member;
-use crate::cluster::membership::ticket_uses::note_ticket_uses;
 use crate::cluster::network::request::{CheckIsAdmin, FetchClusterKey};
 use crate::cluster::replica::change_error::log_failure;
+use crate::cluster::ticket_uses::note_ticket_uses;
 use crate::directory::events::{ClusterEvent, EventSubscription};
 use crate::sys::worker::{UNTIL_WOKEN, Worker};
 

@@ -10,7 +10,7 @@ use crate::caches::settings::CacheSettings;
 use crate::cluster::caches::steps::ApplyStep;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
-use crate::service::members::admins::require_admin;
+use crate::service::errors::require_admin;
 
 /// Refuses to set or lift the mark of a cache that would then have these `settings`.
 pub(super) fn check(

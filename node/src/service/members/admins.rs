@@ -9,7 +9,6 @@ use std::time::Duration;
 use attic_p2p::ids::NodeId;
 use attic_p2p::membership::Role;
 use attic_p2p::membership::certificate::Certificate;
-use attic_p2p::membership::genesis::ClusterKey;
 use attic_p2p::membership::rights::MemberRights;
 use attic_p2p::membership::scopes::{CachePattern, Scopes};
 use attic_p2p::record::Record;
@@ -23,7 +22,7 @@ use crate::cluster::log_writer::HasLogWriter;
 use crate::directory::events::ClusterEvent;
 use crate::jobs::member::cluster_key::is_admin;
 use crate::service::cluster::Cluster;
-use crate::service::errors::add_admin_hint;
+use crate::service::errors::require_admin;
 use crate::service::keyless;
 use crate::service::status::peers::patterns;
 
@@ -142,11 +141,6 @@ pub(crate) async fn step_down(cluster: &Cluster) -> Result<(), Failure> {
         commit.wait_async().await?;
     }
     Ok(())
-}
-
-pub(crate) fn require_admin(cluster: &Cluster) -> Result<ClusterKey, Failure> {
-    let key = cluster.context.members.admin_key();
-    key.map_err(|error| add_admin_hint(cluster, error.into()))
 }
 
 /// Signs a member's new role and scopes with the cluster key, and waits until they are in this node's log. `change`

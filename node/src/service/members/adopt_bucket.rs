@@ -5,7 +5,7 @@ use crate::api::failure::Failure;
 use crate::jobs::bucket::check::no_bucket;
 use crate::jobs::bucket::journal::put_genesis;
 use crate::service::Services;
-use crate::service::members::admins::require_admin;
+use crate::service::errors::require_admin;
 use crate::sys::log::chain;
 
 /// Marks the bucket as the cluster's by writing its genesis there. The members do not fill a bucket without that mark,

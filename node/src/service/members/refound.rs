@@ -16,7 +16,7 @@ use crate::jobs::keys::retire::retire_local_keys;
 use crate::local_node::LocalNode;
 use crate::service::Services;
 use crate::service::cluster::Cluster;
-use crate::service::members::admins::require_admin;
+use crate::service::errors::require_admin;
 use crate::service::members::membership::{detach, found_cluster};
 use crate::sys::task::blocking;
 

@@ -15,10 +15,11 @@ use crate::api::failure::Failure;
 use crate::api::tickets::RevocationPlan;
 use crate::cluster::caches::steps::ApplyStep;
 use crate::cluster::log_writer::HasLogWriter;
-use crate::cluster::membership::ticket_uses::{note_ticket_uses, ticket_histories};
+use crate::cluster::ticket_uses::{note_ticket_uses, ticket_histories};
 use crate::jobs::copies::lost::{count_lost, lost_paths};
 use crate::service::Services;
 use crate::service::cluster::Cluster;
+use crate::service::errors::require_admin;
 use crate::service::members::{admins, ticket_withdrawals};
 use crate::sys::clock::unix_now_millis;
 use crate::sys::task::blocking;
@@ -49,7 +50,7 @@ pub(crate) async fn plan(
         let message = "no member of the cluster has this id";
         return Err(Failure::new(ErrorKind::NoSuchPeer, message));
     }
-    admins::require_admin(&cluster)?;
+    require_admin(&cluster)?;
     let listed = Arc::clone(&cluster);
     let mut tickets = blocking(move || ticket_withdrawals::list(&listed)).await?;
     tickets.retain(|ticket| {

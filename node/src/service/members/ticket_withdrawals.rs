@@ -16,12 +16,11 @@ use crate::api::tickets::{TicketRevoke, TicketRevokeReply, TicketView, UnawareMe
 use crate::cluster::context::ClusterContext;
 use crate::cluster::log_writer::HasLogWriter;
 use crate::cluster::membership::members::now;
-use crate::cluster::membership::ticket_uses::{note_ticket_uses, ticket_histories};
 use crate::cluster::paths::flush::deliver_log;
+use crate::cluster::ticket_uses::{note_ticket_uses, ticket_histories};
 use crate::service::cluster::Cluster;
-use crate::service::errors::ticket_failure;
-use crate::service::members::admins::require_admin;
-use crate::service::members::people::known_node;
+use crate::service::errors::{require_admin, ticket_failure};
+use crate::service::people::known_node;
 use crate::service::status::peers::patterns;
 use crate::sys::task::blocking;
 

@@ -26,11 +26,11 @@ use crate::cluster::network::addresses::{
 };
 use crate::cluster::network::query::SecretText;
 use crate::cluster::network::request::RedeemTicket;
-use crate::service::errors::ticket_failure;
-use crate::service::members::admins::{parse_scopes, require_admin, wait_until};
+use crate::service::errors::{require_admin, ticket_failure};
+use crate::service::members::admins::{parse_scopes, wait_until};
+use crate::service::members::first_sync;
 use crate::service::members::membership::found_cluster;
-use crate::service::members::{first_sync, people};
-use crate::service::{Services, keyless};
+use crate::service::{Services, keyless, people};
 
 /// Makes a ticket. A node that is in no cluster founds one first.
 pub(crate) async fn invite(

@@ -20,7 +20,7 @@ use crate::cluster::network::addresses::own_addresses;
 use crate::cluster::network::names::{NodeLabel, agent_string};
 use crate::service::Services;
 use crate::service::cluster::Cluster;
-use crate::service::members::people;
+use crate::service::people;
 use crate::sys::clock::unix_now;
 
 /// Lists the other nodes. The list is empty outside a cluster.

@@ -8,7 +8,7 @@ use crate::api::failure::Failure;
 use crate::api::pushers::KnownNode;
 use crate::api::tickets::{Person, is_same_person};
 use crate::cluster::membership::members::now;
-use crate::cluster::membership::ticket_uses::ticket_histories;
+use crate::cluster::ticket_uses::ticket_histories;
 use crate::service::cluster::Cluster;
 
 /// Returns the name without the white space around it.
