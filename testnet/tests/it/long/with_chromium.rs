@@ -155,9 +155,9 @@ fn a_visitor_sets_nix_up_and_an_admin_runs_the_cluster() {
     browser.wait_for_text("No path matches");
 
     press(["Machines", "Make a ticket"]);
-    browser.wait_for_text("sudo attic-node install attic1");
+    browser.wait_for_text("sudo attic-node install -");
     browser.wait_for_text("1 more");
-    let ticket = browser.evaluate("document.querySelector('pre').textContent");
+    let ticket = browser.evaluate("document.querySelectorAll('pre')[1].textContent");
     nodes.join(1, ticket.as_str().unwrap()).succeeds();
     browser.wait_for_text("connected");
     assert!(

@@ -373,7 +373,7 @@ fn at_night_a_job_pushes_its_own_builds_and_no_private_path() {
     let tool = build_referrer("tool");
     step("attic-node ci finish")
         .exits_with(1)
-        .prints("no member that can tell is on");
+        .prints("it waits until an administrator is on");
 
     // A job that cannot see private caches takes over none of these paths.
     step(&format!(

@@ -108,12 +108,12 @@ fn a_home_generation(team: &TeamMachines, record: &mut WorkweekLog) {
     record.expect(team, "a home generation", &["editor"]);
 }
 
-/// The result of the test is empty, so it stays like the system that it has tested.
+/// The test says that its empty result is shared. The system that it has tested stays.
 fn an_image_and_its_test(team: &TeamMachines, record: &mut WorkweekLog) {
     record.run(&team.anna, "nix-build app -A image");
     record.expect(team, "an image with a ramdisk", &[]);
     record.run(&team.anna, "nix-build app -A hostTest");
-    record.expect(team, "a machine test", &[]);
+    record.expect(team, "a machine test", &["host-test"]);
     record.run(
         &team.ben,
         "echo the third version > app/main.txt; rm -f app/flake.lock",

@@ -71,5 +71,5 @@ rec {
     ramdisk
   ]) ./.;
 
-  hostTest = machineTest "host-test" host;
+  hostTest = derivation ((machineTest "host-test" host).drvAttrs // { atticNodePublish = true; });
 }
