@@ -127,5 +127,5 @@ fn ci_runs_the_check_that_a_laptop_has_passed_and_the_laptop_fetches_its_builds(
     laptop
         .root(&format!("attic-node push {cache} {passed}"))
         .fails()
-        .prints("may not write");
+        .prints("member set");
 }
