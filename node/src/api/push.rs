@@ -208,6 +208,9 @@ pub struct SessionGrant {
     /// Whether `/missing` takes [`wire::ChunkProof`](super::wire::ChunkProof)s, not ids. True except for the admin.
     #[serde(default, skip_serializing_if = "is_default")]
     pub prove_chunks: bool,
+    /// Always true: the node accepts [`CommitPath::build_seconds`]. The field is a part of the released API.
+    #[serde(default)]
+    pub takes_build_times: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -316,6 +316,7 @@ fn grant_session(
         id,
         challenge: HEXLOWER.encode(&session.challenge),
         prove_chunks: must_prove(caller),
+        takes_build_times: true,
     };
     Ok((session, grant))
 }
