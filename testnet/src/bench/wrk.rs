@@ -8,29 +8,46 @@ use tempfile::NamedTempFile;
 
 use crate::program::{self, ProgramOutcome};
 
-/// Requests a set of targets repeatedly, on 16 connections.
+/// Requests a set of targets repeatedly, by default on 16 connections.
 pub(super) struct WrkLoadGenerator {
     script: NamedTempFile,
+    connections: u32,
 }
 
 impl WrkLoadGenerator {
     pub(super) fn requesting(targets: &[String]) -> WrkLoadGenerator {
         let list = targets.join("\",\"");
+        // wrk's own line for the bytes changes its unit. `duration` is in microseconds.
         let text = format!(
             "local targets = {{\"{list}\"}}\nlocal next = 0\n\
              request = function()\n  next = next % #targets + 1\n\
-             return wrk.format(\"GET\", targets[next])\nend\n"
+             return wrk.format(\"GET\", targets[next])\nend\n\
+             done = function(summary)\n\
+             print(\"MB/sec: \" .. summary.bytes / summary.duration)\nend\n"
         );
         let script = NamedTempFile::new().expect("make a file");
         fs::write(&script, text).expect("write a script");
-        WrkLoadGenerator { script }
+        WrkLoadGenerator {
+            script,
+            connections: 16,
+        }
+    }
+
+    pub(super) fn on_connections(self, connections: u32) -> WrkLoadGenerator {
+        WrkLoadGenerator {
+            connections,
+            ..self
+        }
     }
 
     /// Requests per second. Panics at an answer with an error status.
     pub(super) fn rate(&self, address: SocketAddr, seconds: u32) -> f64 {
-        let outcome = self.run(address, seconds);
-        assert!(!outcome.stdout.contains("Non-2xx"), "{outcome}");
-        figure(&outcome, "Requests/sec:")
+        figure(&self.run_without_errors(address, seconds), "Requests/sec:")
+    }
+
+    /// Megabytes received per second. Panics at an answer with an error status.
+    pub(super) fn throughput(&self, address: SocketAddr, seconds: u32) -> f64 {
+        figure(&self.run_without_errors(address, seconds), "MB/sec:")
     }
 
     /// Requests per second. Panics unless all answers have an error status.
@@ -41,8 +58,16 @@ impl WrkLoadGenerator {
         figure(&outcome, "Requests/sec:")
     }
 
+    fn run_without_errors(&self, address: SocketAddr, seconds: u32) -> ProgramOutcome {
+        let outcome = self.run(address, seconds);
+        assert!(!outcome.stdout.contains("Non-2xx"), "{outcome}");
+        outcome
+    }
+
     fn run(&self, address: SocketAddr, seconds: u32) -> ProgramOutcome {
-        let options = format!("--threads 1 --connections 16 --duration {seconds}s --script");
+        let connections = self.connections;
+        let options =
+            format!("--threads 1 --connections {connections} --duration {seconds}s --script");
         let mut command = Command::new("wrk");
         command.args(options.split(' ')).arg(self.script.path());
         program::run(command.arg(format!("http://{address}"))).succeeds()

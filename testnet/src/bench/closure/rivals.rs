@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::env;
+use std::net::SocketAddr;
 
 use self::server::{ComparedServer, RunningCacheServer};
 use super::case::SLOW_MBIT;
@@ -12,8 +13,10 @@ use super::fetch::{NixVersion, TimedNixFetch};
 use super::origin::SignedCorpus;
 use crate::bench::wrk::WrkLoadGenerator;
 use crate::bench::{ResultRow, cpu, median, progress, timed};
+use crate::http::Request;
 use crate::link::TwoHostLink;
 use crate::program::use_long_timeout;
+use crate::seed::TestRng;
 use crate::sys::{disk_bytes_below, hash_part};
 
 mod server;
@@ -78,7 +81,7 @@ fn measure_server(side: ComparedServer, origin: &SignedCorpus) -> Vec<ResultRow>
         rows.extend(measure_cost("fetch", &server, &link, || {
             time_fetch(&server, &link, origin)
         }));
-        rows.extend(narinfo_rates(&server, &link, origin));
+        rows.extend(measure_load(&server, &link, origin));
     }
     rows.push(ResultRow::new(
         "memory at the peak",
@@ -130,24 +133,54 @@ fn measure_cost(
     ]
 }
 
-fn narinfo_rates(
+/// The rates at which a filled server answers many clients.
+fn measure_load(
     server: &RunningCacheServer,
     link: &TwoHostLink,
     origin: &SignedCorpus,
-) -> [ResultRow; 2] {
-    let target = |hash: &str| format!("{}/{hash}.narinfo", server.prefix);
+) -> [ResultRow; 3] {
+    let prefix = server.prefix;
+    let address = server.address;
+    let target = |hash: &str| format!("{prefix}/{hash}.narinfo");
     let paths = origin.store.query("--requisites", &[&origin.root]);
     let present: Vec<_> = paths.iter().map(|path| target(hash_part(path))).collect();
+    // Random hashes spread over an index, as real ones do. Nix's alphabet has no `e`.
+    let mut rng = TestRng::new(1);
     let absent: Vec<_> = (0..2000)
-        .map(|number| target(&format!("{number:032}")))
+        .map(|_| target(&format!("{:016x}", rng.bits()).repeat(2).replace('e', "g")))
         .collect();
-    let address = server.address;
     link.near().enter(|| {
         let hits = WrkLoadGenerator::requesting(&present).rate(address, 2);
         let misses = WrkLoadGenerator::requesting(&absent).miss_rate(address, 2);
+        let nars = nar_throughput(address, prefix, &present);
         [
             ResultRow::new("narinfo hits", hits, "req/s"),
             ResultRow::new("narinfo misses", misses, "req/s"),
+            ResultRow::new("NARs to 8 readers, unpacked", nars, "MB/s"),
         ]
     })
+}
+
+/// Megabytes per second while eight readers fetch all NARs in turn. It counts unpacked bytes, since only some
+/// servers compress.
+fn nar_throughput(address: SocketAddr, prefix: &str, narinfo_targets: &[String]) -> f64 {
+    let download = |target: &str| {
+        let response = Request::get(target).send(address).expect("an answer");
+        assert_eq!(response.status, 200, "{target}");
+        assert!(response.complete, "{target} is truncated");
+        response
+    };
+    let mut targets = Vec::new();
+    let mut unpacked_bytes = 0.0;
+    let mut sent_bytes = 0.0;
+    for narinfo_target in narinfo_targets {
+        let fields = download(narinfo_target).fields();
+        let target = format!("{prefix}/{}", fields["URL"]);
+        unpacked_bytes += fields["NarSize"].parse::<f64>().expect("a size");
+        // attic's narinfos have no `FileSize`.
+        sent_bytes += download(&target).body.len() as f64;
+        targets.push(target);
+    }
+    let readers = WrkLoadGenerator::requesting(&targets).on_connections(8);
+    readers.throughput(address, 5) * unpacked_bytes / sent_bytes
 }
