@@ -108,9 +108,9 @@ pub enum Benchmark {
     /// Serving and pushing against the program `ATTIC_NODE_BENCH_AGAINST`, by the mean of many turns;
     /// not among `all`
     Versions,
-    /// Pushing and serving S, L1 and `files`, a path of 50,000 files (`ATTIC_NODE_BENCH_CORPUS`), beside the
-    /// programs whose absolute paths are in `ATTIC_NODE_BENCH_ATTICD`, `ATTIC_NODE_BENCH_ATTIC` and `ATTIC_NODE_BENCH_HARMONIA`; not
-    /// among `all`
+    /// Pushing and serving S, L1 and `files`, a path of 50,000 files (`ATTIC_NODE_BENCH_CORPUS`), beside nginx
+    /// and the programs whose absolute paths are in `ATTIC_NODE_BENCH_ATTICD`, `ATTIC_NODE_BENCH_ATTIC` and
+    /// `ATTIC_NODE_BENCH_HARMONIA`; not among `all`
     Rivals,
 }
 

@@ -1,4 +1,4 @@
-//! Compares the node with attic and harmonia, in turns, each with its default settings.
+//! Compares the node with attic, harmonia and static nginx, in turns, each with its default settings.
 //!
 //! Most figures come from the loopback of one host, where the processors are the limit and compressing only costs time.
 //! One more fetch crosses a link that is the limit.
@@ -64,6 +64,13 @@ pub(in crate::bench) fn rivals(repeat: u32) -> Vec<ResultRow> {
 fn measure_server(side: ComparedServer, origin: &SignedCorpus) -> Vec<ResultRow> {
     let link = TwoHostLink::lan();
     let mut server = side.start(&link, origin);
+    // nginx spreads its CPU time and memory over worker processes, so only its speed is compared.
+    if side == ComparedServer::Nginx {
+        let seconds = time_fetch(&server, &link, origin);
+        let mut rows = vec![ResultRow::new("fetch, time", seconds, "s")];
+        rows.extend(measure_load(&server, &link, origin));
+        return rows;
+    }
     let mut rows = vec![ResultRow::new(
         "memory at the start",
         server.peak_mib(),

@@ -15,6 +15,7 @@ use crate::http::Request;
 use crate::jwt::{AtticTokenClaims, TokenSigningKey};
 use crate::link::TwoHostLink;
 use crate::netns::NetnsHandle;
+use crate::nginx::NginxServer;
 use crate::nix::NixClient;
 use crate::node::TestNode;
 use crate::program::{self, ServerProcess, rss_peak, until};
@@ -27,6 +28,8 @@ pub(super) enum ComparedServer {
     Attic,
     NodeWithAtticClient,
     Harmonia,
+    /// Serves the files that `nix copy` writes: plain on the loopback, and with zstd across a link.
+    Nginx,
     /// Nix asks its node, which asks a member. CPU and bytes are those of both.
     SharedStore,
 }
@@ -34,7 +37,11 @@ pub(super) enum ComparedServer {
 impl ComparedServer {
     /// The sides whose programs the environment names.
     pub(super) fn available() -> Vec<ComparedServer> {
-        let mut sides = vec![ComparedServer::Node, ComparedServer::SharedStore];
+        let mut sides = vec![
+            ComparedServer::Node,
+            ComparedServer::Nginx,
+            ComparedServer::SharedStore,
+        ];
         for (side, variables) in [
             (ComparedServer::Attic, vec![ATTICD, ATTIC]),
             (ComparedServer::NodeWithAtticClient, vec![ATTIC]),
@@ -54,6 +61,7 @@ impl ComparedServer {
             ComparedServer::Attic => "attic",
             ComparedServer::NodeWithAtticClient => "with attic's client",
             ComparedServer::Harmonia => "harmonia",
+            ComparedServer::Nginx => "nginx",
             ComparedServer::SharedStore => "from a member's Nix store",
         }
     }
@@ -64,6 +72,12 @@ impl ComparedServer {
             ComparedServer::Attic => attic(link, origin),
             ComparedServer::NodeWithAtticClient => node_with_attic_client(link, origin),
             ComparedServer::Harmonia => harmonia(&link.near(), RIVAL, origin),
+            ComparedServer::Nginx => {
+                let root = origin.static_cache("none");
+                // Otherwise each miss would cost a line in the error log.
+                let start = || NginxServer::start(RIVAL.ip(), &root, None, "log_not_found off;");
+                RunningCacheServer::of_nginx(link.near().enter(start), origin)
+            }
             ComparedServer::SharedStore => shared_store(link, origin),
         }
     }
@@ -95,6 +109,10 @@ impl ComparedServer {
                 let address = SocketAddr::new(link.far_address(), RIVAL.port());
                 Some(harmonia(&link.far(), address, origin))
             }
+            ComparedServer::Nginx => {
+                let nginx = link.serve_http(&origin.static_cache("zstd"));
+                Some(RunningCacheServer::of_nginx(nginx, origin))
+            }
             ComparedServer::Attic | ComparedServer::NodeWithAtticClient => None,
         }
     }
@@ -106,7 +124,7 @@ pub(super) struct RunningCacheServer {
     /// The path of the cache's URL.
     pub(super) prefix: &'static str,
     pub(super) key: String,
-    /// `None` if it serves a Nix store.
+    /// `None` if it serves a Nix store or static files.
     pub(super) push: Option<PreparedPush>,
     processes: ServerProcesses,
 }
@@ -116,6 +134,9 @@ enum ServerProcesses {
     Rival {
         daemon: ServerProcess,
         _dir: TempDir,
+    },
+    Nginx {
+        _server: NginxServer,
     },
 }
 
@@ -127,6 +148,16 @@ impl RunningCacheServer {
             key: nodes[0].public_key("main"),
             push,
             processes: ServerProcesses::Nodes(nodes),
+        }
+    }
+
+    fn of_nginx(nginx: NginxServer, origin: &SignedCorpus) -> RunningCacheServer {
+        RunningCacheServer {
+            address: nginx.address(),
+            prefix: "",
+            key: origin.key.public.clone(),
+            push: None,
+            processes: ServerProcesses::Nginx { _server: nginx },
         }
     }
 
@@ -144,6 +175,7 @@ impl RunningCacheServer {
         match &self.processes {
             ServerProcesses::Nodes(nodes) => nodes.iter().map(TestNode::pid).collect(),
             ServerProcesses::Rival { daemon, .. } => vec![daemon.pid()],
+            ServerProcesses::Nginx { .. } => unreachable!("only nginx's speed is measured"),
         }
     }
 }
