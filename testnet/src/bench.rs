@@ -110,7 +110,7 @@ pub enum Benchmark {
     Versions,
     /// Pushing and serving S, L1 and `files`, a path of 50,000 files (`ATTIC_NODE_BENCH_CORPUS`), beside nginx
     /// and the programs whose absolute paths are in `ATTIC_NODE_BENCH_ATTICD`, `ATTIC_NODE_BENCH_ATTIC` and
-    /// `ATTIC_NODE_BENCH_HARMONIA`; not among `all`
+    /// `ATTIC_NODE_BENCH_HARMONIA`. Draws a chart of S, with `ATTIC_NODE_WRITE_DOCS=1` the README's; not among `all`
     Rivals,
 }
 

@@ -19,6 +19,7 @@ use crate::program::use_long_timeout;
 use crate::seed::TestRng;
 use crate::sys::{disk_bytes_below, hash_part};
 
+mod chart;
 mod server;
 
 /// One row for each corpus and figure, with the other sides as its details.
@@ -55,6 +56,9 @@ pub(in crate::bench) fn rivals(repeat: u32) -> Vec<ResultRow> {
                 row = row.detail(side.name(), median(values), unit);
             }
             rows.push(row);
+        }
+        if corpus == "S" {
+            chart::write(&rows);
         }
     }
     rows
