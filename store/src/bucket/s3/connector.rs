@@ -23,12 +23,13 @@ pub(super) fn pooled_client(tls: ClientConfig, connect_timeout: Duration) -> Sha
     http_client_fn(move |_, _| connector.clone())
 }
 
-/// A client for the rare requests of credential providers, each of which has its own timeouts.
+/// A client for the rare requests of credential providers. The search for a key has no overall time limit, so a
+/// provider without timeouts of its own gets [`KEY_SERVER_TIMEOUT`].
 pub(super) fn unpooled_client(tls: ClientConfig) -> SharedHttpClient {
     http_client_fn(move |settings, _| {
         let options = HttpClientOptions {
-            connect_timeout: settings.connect_timeout(),
-            response_timeout: settings.read_timeout(),
+            connect_timeout: settings.connect_timeout().or(Some(KEY_SERVER_TIMEOUT)),
+            response_timeout: settings.read_timeout().or(Some(KEY_SERVER_TIMEOUT)),
             ..HttpClientOptions::default()
         };
         SharedHttpConnector::new(SdkHttpConnector(HttpClient::new(tls.clone(), options)))
@@ -60,3 +61,5 @@ fn classify(error: HttpError) -> ConnectorError {
         HttpError::Connect(_) | HttpError::Request(_) => ConnectorError::io(error.into()),
     }
 }
+
+const KEY_SERVER_TIMEOUT: Duration = Duration::from_secs(10);

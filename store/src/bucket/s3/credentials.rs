@@ -14,7 +14,7 @@ use aws_sdk_s3::config::Region;
 use rustls::ClientConfig;
 use thiserror::Error;
 use tokio::sync::Mutex;
-use tokio::time::timeout;
+use tokio::time::timeout_at;
 
 use super::aws_settings::{find_key, validate_key};
 use super::connector;
@@ -24,6 +24,9 @@ use crate::lock;
 #[derive(Clone)]
 pub struct S3Credentials {
     source: Arc<dyn Fn() -> future::ProvideCredentials<'static> + Send + Sync>,
+    /// A query that has outlasted its callers. It may be a `credential_process` that waits for a person, so it is
+    /// resumed, and not started again.
+    unfinished: Arc<Mutex<Option<future::ProvideCredentials<'static>>>>,
     /// Locked while the source is queried, so that concurrent requests query it only once.
     current: Arc<Mutex<Option<CurrentAccessKey>>>,
     /// The last keys that have signed a request, newest first. They are redacted from the server's messages.
@@ -73,12 +76,7 @@ impl S3Credentials {
         Self::from_source(move || {
             // A configuration and its clones read the profiles only once, so each query needs a new one.
             let config = ProviderConfig::without_region().with_http_client(client.clone());
-            let region = region.clone();
-            future::ProvideCredentials::new(async move {
-                timeout(SOURCE_TIME_MAX, find_key(config, region))
-                    .await
-                    .unwrap_or_else(|_| Err(SdkError::provider_timed_out(SOURCE_TIME_MAX)))
-            })
+            future::ProvideCredentials::new(find_key(config, region.clone()))
         })
     }
 
@@ -87,6 +85,7 @@ impl S3Credentials {
     ) -> Self {
         Self {
             source: Arc::new(source),
+            unfinished: Arc::default(),
             current: Arc::default(),
             used: Arc::new(lock::Mutex::new(VecDeque::new())),
         }
@@ -128,17 +127,19 @@ impl S3Credentials {
 
     /// The cached key. It is refreshed shortly before it expires, and only a missing or expired key can cause an error.
     pub(super) async fn key(&self) -> Result<Key, SdkError> {
+        // The wait for the lock counts too. Otherwise a queued request would time out, as if the server were silent.
+        let deadline = Instant::now() + SOURCE_TIME_MAX;
         let mut slot = self.current.lock().await;
         if let Some(current) = &mut *slot
             && (current.is_overdue || !expires_within(&current.key, Duration::ZERO))
         {
             if expires_within(&current.key, RENEW_BEFORE) {
-                self.refresh_key(current, TEMPORARY_REFRESH_INTERVAL_MIN)
+                self.refresh_key(current, TEMPORARY_REFRESH_INTERVAL_MIN, deadline)
                     .await;
             }
             return Ok(current.key.clone());
         }
-        let key = (self.source)().await?;
+        let key = self.query_source(deadline).await?;
         *slot = Some(CurrentAccessKey {
             key: key.clone(),
             replaced_at: None,
@@ -152,6 +153,7 @@ impl S3Credentials {
     /// Looks for another key after the server has refused a request. Returns whether the key has
     /// changed since that request `began`.
     pub(super) async fn renew(&self, began: Instant) -> bool {
+        let deadline = Instant::now() + SOURCE_TIME_MAX;
         let mut slot = self.current.lock().await;
         let Some(current) = &mut *slot else {
             return false;
@@ -162,19 +164,24 @@ impl S3Credentials {
             } else {
                 REFRESH_INTERVAL_MIN
             };
-            self.refresh_key(current, pause).await;
+            self.refresh_key(current, pause, deadline).await;
         }
         current.replaced_at >= Some(began)
     }
 
     /// Queries the source for a new key, at most once in `pause`. If that fails, the old key stays, as it may still
     /// work for other requests.
-    async fn refresh_key(&self, current: &mut CurrentAccessKey, pause: Duration) {
+    async fn refresh_key(
+        &self,
+        current: &mut CurrentAccessKey,
+        pause: Duration,
+        deadline: Instant,
+    ) {
         if current.refreshed_at.is_some_and(|at| at.elapsed() < pause) {
             return;
         }
         current.refreshed_at = Some(Instant::now());
-        let found = (self.source)().await;
+        let found = self.query_source(deadline).await;
         if let Err(error) = &found
             && !current.has_failed
         {
@@ -191,6 +198,17 @@ impl S3Credentials {
             current.key = key;
             current.replaced_at = Some(Instant::now());
         }
+    }
+
+    /// Starts or resumes a query. It is kept for the next caller if `deadline` passes, or if this future is dropped.
+    async fn query_source(&self, deadline: Instant) -> Result<Key, SdkError> {
+        let mut unfinished = self.unfinished.lock().await;
+        let query = unfinished.get_or_insert_with(|| (self.source)());
+        let Ok(found) = timeout_at(deadline.into(), query).await else {
+            return Err(SdkError::provider_error(UNFINISHED));
+        };
+        *unfinished = None;
+        found
     }
 }
 
@@ -219,7 +237,10 @@ const USED_MAX: usize = 4;
 /// Shorter fragments are not redacted, because they occur in ordinary words.
 const REDACTED_LEN_MIN: usize = 5;
 const RENEW_BEFORE: Duration = Duration::from_secs(60);
+/// How long one caller waits for the source.
 const SOURCE_TIME_MAX: Duration = Duration::from_secs(10);
+const UNFINISHED: &str = "the source of the access key has not answered yet; \
+    if that is a profile's credential_process, confirm its prompt, or end that program";
 /// The minimum time between two queries for a new key. Some servers deny every request for a missing object, which
 /// looks like a refused key and would otherwise cause a query each time.
 const REFRESH_INTERVAL_MIN: Duration = Duration::from_secs(1);
@@ -229,6 +250,9 @@ const TEMPORARY_REFRESH_INTERVAL_MIN: Duration = Duration::from_secs(20);
 #[cfg(test)]
 mod tests {
     use std::sync::atomic::{AtomicU32, Ordering};
+
+    use futures::FutureExt;
+    use tokio::sync::Notify;
 
     use super::*;
 
@@ -245,5 +269,29 @@ mod tests {
             assert_eq!(credentials.key().await.unwrap().access_key_id(), "id");
         }
         assert_eq!(queries.load(Ordering::Relaxed), 2);
+    }
+
+    #[tokio::test]
+    async fn a_source_that_waits_for_a_person_is_started_once_and_its_late_key_is_used() {
+        let queries = Arc::new(AtomicU32::new(0));
+        let counter = Arc::clone(&queries);
+        let confirmation = Arc::new(Notify::new());
+        let prompt = Arc::clone(&confirmation);
+        let credentials = S3Credentials::from_source(move || {
+            counter.fetch_add(1, Ordering::Relaxed);
+            let prompt = Arc::clone(&prompt);
+            future::ProvideCredentials::new(async move {
+                prompt.notified().await;
+                Ok(Key::new("id", "secret", None, None, "test"))
+            })
+        });
+        // One caller is cancelled, and another reaches its deadline.
+        assert!(credentials.key().now_or_never().is_none());
+        let error = credentials.query_source(Instant::now()).await.unwrap_err();
+        assert_eq!(error.source().unwrap().to_string(), UNFINISHED);
+
+        confirmation.notify_one();
+        assert_eq!(credentials.key().await.unwrap().access_key_id(), "id");
+        assert_eq!(queries.load(Ordering::Relaxed), 1);
     }
 }
