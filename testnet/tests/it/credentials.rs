@@ -204,6 +204,11 @@ fn a_malformed_key_or_profile_is_named_at_the_start() {
             "the secret has several lines",
         ),
         ("aws_access_key_id = id", "could not parse"),
+        (
+            "[default]\naws_access_key_id: id",
+            "on line 2: Expected an '='",
+        ),
+        ("[default]\n\n[old]\nunused since March", "on line 4"),
         ("[default]\n  aws_access_key_id = id", "indented keys"),
         ("\u{feff}[default]\n", "byte order mark"),
     ] {

@@ -5,6 +5,7 @@ use std::error::Error;
 use std::panic::AssertUnwindSafe;
 
 use aws_config::default_provider::credentials::DefaultCredentialsChain;
+use aws_config::profile::load as load_profiles;
 use aws_config::provider_config::ProviderConfig;
 use aws_credential_types::Credentials as Key;
 use aws_credential_types::provider::ProvideCredentials;
@@ -32,8 +33,10 @@ pub(super) async fn find_key(config: ProviderConfig, region: Region) -> Result<K
         ))),
         Err(error @ SdkError::InvalidConfiguration(_)) => {
             let cause = error.source().unwrap_or(&error).to_string();
-            // The SDK is built without single sign-on, and advises its users to recompile it.
-            let message = if cause.contains("cargo feature") {
+            let message = if let Some(syntax_error) = find_syntax_error().await {
+                format!("{syntax_error}; {FORMAT_HINT}")
+            } else if cause.contains("cargo feature") {
+                // The SDK is built without single sign-on, and advises its users to recompile it.
                 format!("{profile}: {SIGN_ON_REFUSAL}")
             } else if cause.contains("profile") {
                 format!("{profile}: {cause}; {FORMAT_HINT}")
@@ -44,6 +47,20 @@ pub(super) async fn find_key(config: ProviderConfig, region: Region) -> Result<K
         }
         Err(error) => Err(error),
     }
+}
+
+/// Parses the files of profiles again, because the chain's error has lost the file and the line. No text is quoted.
+async fn find_syntax_error() -> Option<String> {
+    let loaded = load_profiles(
+        &Default::default(),
+        &Default::default(),
+        &Default::default(),
+        None,
+    )
+    .await;
+    let error = loaded.err()?;
+    let cause = error.source()?.to_string().replace("\n  ", " ");
+    Some(format!("{error}: {cause}"))
 }
 
 fn describe_profile() -> String {
