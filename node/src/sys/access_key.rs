@@ -26,8 +26,12 @@ fn read_file(path: &Path, (part, name): (AccessKeyPart, &str)) -> Result<String,
         let (label, value) = line.split_once('=')?;
         label.trim().eq_ignore_ascii_case(name).then_some(value)
     });
-    let problem = match part.parse(assigned.unwrap_or(&text)) {
+    let problem: &str = match part.parse(assigned.unwrap_or(&text)) {
         Ok("") => "is empty",
+        Ok(value) if assigned.is_some() && value.contains(" #") => "is followed by a comment",
+        Ok(value) if assigned.is_none() && has_label(value) => {
+            &format!("has a label other than `{name}=`")
+        }
         Ok(value) => return Ok(value.to_owned()),
         Err(problem) => problem,
     };
@@ -36,6 +40,18 @@ fn read_file(path: &Path, (part, name): (AccessKeyPart, &str)) -> Result<String,
     Err(FileError::new("read", path, io::Error::other(message)))
 }
 
+/// Whether a line looks like `Secret key: …` or `OTHER_KEY=…`. A secret may have `:` and `=` too, so only a word
+/// that labels use counts. One that does begin like a label can be assigned to its variable.
+fn has_label(line: &str) -> bool {
+    // Base64 may end in `=`.
+    let Some((label, _)) = line.trim_end_matches('=').split_once([':', '=']) else {
+        return false;
+    };
+    let label = label.to_ascii_lowercase();
+    LABEL_WORDS.into_iter().any(|word| label.contains(word))
+}
+
+const LABEL_WORDS: [&str; 5] = ["key", "secret", "password", "token", "aws_"];
 const ID: (AccessKeyPart, &str) = (AccessKeyPart::Id, "AWS_ACCESS_KEY_ID");
 const SECRET: (AccessKeyPart, &str) = (AccessKeyPart::Secret, "AWS_SECRET_ACCESS_KEY");
 
@@ -69,9 +85,11 @@ mod tests {
                 "{saved:?}"
             );
         }
-        for secret in ["a+/b==", "pass wörd,", "# it's"] {
+        for secret in ["a+/b==", "aKey+/==", "a:b=c", "pass wörd,", "# it's"] {
             assert_eq!(read(SECRET, secret.as_bytes()).as_deref(), Ok(secret));
         }
+        let assigned = read(SECRET, b"AWS_SECRET_ACCESS_KEY=key:1");
+        assert_eq!(assigned.as_deref(), Ok("key:1"));
     }
 
     #[test]
@@ -82,6 +100,14 @@ mod tests {
             (ID, "Key ID: sesame", "a space"),
             (ID, "sesame…", "outside ASCII"),
             (ID, "\u{200b}sesame", "invisible character"),
+            (ID, "AWS_SECRET_ACCESS_KEY=sesame", "a label"),
+            (SECRET, "Secret key: sesame", "a label"),
+            (SECRET, "AWS_ACCESS_KEY_ID=sesame\n", "a label"),
+            (SECRET, "MINIO_ROOT_PASSWORD=sesame==", "a label"),
+            (SECRET, r#"{"SecretAccessKey": "sesame"}"#, "a label"),
+            (SECRET, "sesame # cache", "a comment"),
+            (SECRET, "AWS_SECRET_ACCESS_KEY=sesame # cache", "a comment"),
+            (SECRET, "AWS_SECRET_ACCESS_KEY=sesame #cache", "a comment"),
             (SECRET, "'sesame'\n", "in quotes"),
             (SECRET, "sesame\u{1b}[0m", "control character"),
             (SECRET, "sesame\u{200b}", "invisible character"),

@@ -186,6 +186,7 @@ fn a_malformed_key_or_profile_is_named_at_the_start() {
     for (name, value, fault) in [
         (id.0, "two\nlines", "the access key ID has several lines"),
         (secret.0, "'s'", "the secret is in quotes"),
+        (secret.0, "s # cache", "the secret is followed by a comment"),
         ("AWS_SESSION_TOKEN", "a b", "the session token has a space"),
     ] {
         log_with(&[id, secret, (name, value)]).prints(fault);

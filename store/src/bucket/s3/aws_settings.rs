@@ -112,6 +112,8 @@ impl AccessKeyPart {
             Err("has an invisible character")
         } else if text.starts_with(is_quote) && text.ends_with(is_quote) {
             Err("is in quotes")
+        } else if text.contains(" # ") {
+            Err("is followed by a comment")
         } else if self != Self::Secret && !text.bytes().all(|byte| byte.is_ascii_graphic()) {
             Err("has a space or a character outside ASCII")
         } else {
