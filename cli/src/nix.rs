@@ -224,14 +224,16 @@ impl LocalStore {
 
     /// The store path that a file is, is inside, or links to.
     pub fn resolve(&self, argument: &Path) -> Result<StorePath, NixError> {
-        let found = argument::follow_links(argument, |path| self.base_name(path))
-            .map_err(|source| NixError::Read(argument.to_owned(), source))?;
         let path = argument.display().to_string();
         let store_dir = self.store_dir.as_str();
-        let message = match found {
-            Some(name) => return parse_name(&name.to_string_lossy(), argument),
-            None if path == store_dir => format!("{path} is the whole store"),
-            None => format!("{path} is not in {store_dir}, and no link to something there"),
+        let message = match argument::follow_links(argument, |path| self.base_name(path)) {
+            Ok(Some(name)) => return parse_name(&name.to_string_lossy(), argument),
+            Ok(None) if path == store_dir => format!("{path} is the whole store"),
+            Ok(None) => format!("{path} is not in {store_dir}, and no link to something there"),
+            Err(_) if path.contains('"') || path.starts_with('\'') => {
+                format!("{path} has quotes: give the bare path, as `jq -r` prints it")
+            }
+            Err(source) => return Err(NixError::Read(argument.to_owned(), source)),
         };
         Err(NixError::NotInStore(message, None))
     }

@@ -84,3 +84,14 @@ fn malformed_and_non_store_paths_get_different_errors() {
     let outside = "/etc is not in /nix/store, and no link to something there";
     assert_eq!(error("/etc"), outside);
 }
+
+#[test]
+fn a_path_in_quotes_is_refused_for_its_quotes() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = LocalStore::named(dir.path()).unwrap();
+    for (before, after) in [("\"", "\""), ("'", "'"), ("\"", "\","), ("[\"", "\"]")] {
+        let quoted = format!("{before}/nix/store/{TOOL}{after}");
+        let error = store.resolve(Path::new(&quoted)).unwrap_err().to_string();
+        assert!(error.contains("has quotes"), "{error}");
+    }
+}
