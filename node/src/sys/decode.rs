@@ -101,7 +101,8 @@ pub fn decompress<'a>(
 }
 
 const ZSTD_WINDOW_LOG_MAX: u32 = 27;
-const XZ_MEMORY_MAX: u64 = 256 << 20;
+/// A window of 256 MiB, and the decoder's own state, which counts too. The next larger window has 384 MiB.
+const XZ_MEMORY_MAX: u64 = 257 << 20;
 const BROTLI_BUFFER: usize = 64 << 10;
 
 #[cfg(test)]
@@ -184,6 +185,20 @@ mod tests {
             let mut encoded = Vec::new();
             brotli::BrotliCompress(&mut &[7; 1000][..], &mut encoded, &params).unwrap();
             assert_eq!(decode(Br, &encoded).is_err(), large_window);
+        }
+    }
+
+    #[test]
+    fn an_xz_window_may_have_256_mib_and_no_more() {
+        // An encoder with such a window needs gigabytes, so the block's header is patched. It is bytes 12 to 20,
+        // followed by its checksum. Byte 16 is the window: 32 stands for 256 MiB, and 33 for 384 MiB.
+        for (window, is_allowed) in [(32, true), (33, false)] {
+            let mut encoded = encode(Xz, b"plain");
+            encoded[16] = window;
+            let mut checksum = flate2::Crc::new();
+            checksum.update(&encoded[12..20]);
+            encoded[20..24].copy_from_slice(&checksum.sum().to_le_bytes());
+            assert_eq!(decode(Xz, &encoded).is_ok(), is_allowed, "{window}");
         }
     }
 
