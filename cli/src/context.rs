@@ -371,9 +371,11 @@ pub(crate) fn read_token(path: &Path) -> Result<Option<BearerToken>> {
     parse_token(&text, path).map(Some)
 }
 
-fn parse_token(text: &str, from: &Path) -> Result<BearerToken> {
-    text.parse()
-        .map_err(|error| CliError::Token(from.to_owned(), error))
+fn parse_token(text: &str, origin: &Path) -> Result<BearerToken> {
+    text.parse().map_err(|reason| CliError::Token {
+        origin: origin.to_owned(),
+        reason,
+    })
 }
 
 fn parse_endpoint(text: &str) -> Result<Endpoint> {

@@ -76,8 +76,8 @@ pub(crate) enum CliError {
     OnlyRoot { path: PathBuf, command: String },
     #[error(transparent)]
     DataFile(#[from] FileError),
-    #[error("admin token in {}", .0.display())]
-    Token(PathBuf, #[source] TokenError),
+    #[error("the token in {} is {reason}", origin.display())]
+    Token { origin: PathBuf, reason: TokenError },
     #[error(transparent)]
     Start(#[from] StartError),
     #[error(transparent)]
@@ -249,7 +249,10 @@ impl CliError {
                 "run as the user that atticd runs as; name the node with --data-dir"
             }
             Self::Damaged { nars: 1.., .. } => "push the paths named above again",
-            Self::Token(..) => TOKEN_HINT,
+            Self::Token { origin, .. } if origin.ends_with("admin-token") => {
+                "restart the node, which replaces a damaged admin token"
+            }
+            Self::Token { .. } => "put a token there: `attic-node token create` prints one",
             Self::File { source, .. } if source.kind() == io::ErrorKind::ReadOnlyFilesystem => {
                 MANAGED_HINT
             }

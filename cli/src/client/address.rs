@@ -144,15 +144,19 @@ impl FromStr for BearerToken {
     fn from_str(text: &str) -> Result<Self, TokenError> {
         let text = text.trim();
         if text.is_empty() {
-            return Err(TokenError);
+            return Err(TokenError::Empty);
         }
         let mut header =
-            HeaderValue::from_str(&format!("Bearer {text}")).map_err(|_| TokenError)?;
+            HeaderValue::from_str(&format!("Bearer {text}")).map_err(|_| TokenError::NotText)?;
         header.set_sensitive(true);
         Ok(Self(header))
     }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
-#[error("not one line of text")]
-pub struct TokenError;
+pub enum TokenError {
+    #[error("empty")]
+    Empty,
+    #[error("not one line of text")]
+    NotText,
+}

@@ -178,6 +178,21 @@ fn a_token_that_others_can_read_is_refused() {
     home.check(&line, 1, "hint: start a node");
 }
 
+#[test]
+fn an_empty_token_is_called_empty() {
+    let home = TempHome::new();
+    let token = home.path().join("ci-token");
+    fs::write(&token, "\n").unwrap();
+    fs::set_permissions(&token, Permissions::from_mode(0o600)).unwrap();
+    let file = token.display();
+    let endpoint = format!("unix:{}/socket", home.path().display());
+    let line = format!("--token-file {file} --endpoint {endpoint} status");
+    let error = format!("the token in {file} is empty");
+    check(&mut home.command(&line), 1, &[&error, "token create"]);
+    let line = format!("--token-file {file} login office {endpoint}");
+    home.check(&line, 2, "token is empty");
+}
+
 fn data_dir_with_token() -> TempHome {
     let home = TempHome::new();
     let token = home.path().join("admin-token");
