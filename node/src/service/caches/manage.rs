@@ -25,8 +25,26 @@ use crate::sys::clock::unix_now;
 use crate::sys::log::chain;
 
 pub(crate) fn find_cache(services: &Services, name: &CacheName) -> Result<Arc<Cache>, Failure> {
-    let cache = services.local.caches.find(name.as_str());
-    cache.ok_or_else(|| CacheError::Absent(name.clone()).into())
+    if let Some(cache) = services.local.caches.find(name.as_str()) {
+        return Ok(cache);
+    }
+    if let Some(cluster) = services.cluster.get()
+        && would_be_hidden(&cluster.context, name)
+    {
+        let message = format!(
+            "this member has no cache {name}, and may not read a private one of that name: \
+             check the name, or ask an administrator for the right (`attic-node member set`)"
+        );
+        return Err(Failure::new(ErrorKind::NoSuchCache, message));
+    }
+    Err(CacheError::Absent(name.clone()).into())
+}
+
+/// Whether a private cache of this name could exist in the cluster without this member having it.
+fn would_be_hidden(context: &ClusterContext, name: &CacheName) -> bool {
+    let directory = context.view.directory();
+    let scopes = directory.scopes(context.me);
+    scopes.is_some_and(|scopes| !scopes.may_decrypt(name))
 }
 
 /// Creates a cache. Unless `settings` decide, it is private, and shared with the cluster if allowed. Blocks on the disk.

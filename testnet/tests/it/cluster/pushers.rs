@@ -235,3 +235,18 @@ fn du_tells_pushes_from_fetched_paths_and_copies() {
     let piped = cluster[reader].run_ok(&["du"]);
     assert!(piped.stderr.contains("copies for others") && !piped.stdout.contains("copies"));
 }
+
+#[test]
+fn a_push_to_a_cache_that_the_member_may_not_read_names_the_missing_right() {
+    let cluster = office(2);
+    cluster[0].run_ok(&["cache", "create", "team"]);
+    let path = random_path("without-the-right", 1000);
+    cluster[1]
+        .run(&["push", "team", &path])
+        .exits_with(1)
+        .prints("has no cache team, and may not read a private one");
+    cluster[0]
+        .run(&["push", "taem", &path])
+        .exits_with(1)
+        .prints("cache taem does not exist");
+}
