@@ -160,14 +160,10 @@ async fn warn_of_excluded_servers(ui: &Ui, client: &Client, view: &CacheView) {
         return;
     };
     let name = view.founded_as.as_ref().unwrap_or(&view.name);
-    let is_match = |text: &String| {
-        let pattern = text.parse::<CachePattern>();
-        pattern.is_ok_and(|pattern| pattern.matches(name))
-    };
     for peer in peers {
         let is_server = peer.keeps_all || peer.role == Role::Keeper;
         let has_left = matches!(peer.state, PeerState::Left { .. });
-        if !is_server || has_left || peer.read.iter().chain(&peer.write).any(is_match) {
+        if !is_server || has_left || covers(&peer.read, name) || covers(&peer.write, name) {
             continue;
         }
         let server = member_label(ui, peer.node, peer.name.as_deref());
@@ -179,6 +175,38 @@ async fn warn_of_excluded_servers(ui: &Ui, client: &Client, view: &CacheView) {
             "to let it, run on an administrator: {command}"
         ));
     }
+}
+
+/// Names the members whose latest pushes this node may not know of. Destroying the cache discards those too.
+async fn warn_of_absent_writers(ui: &Ui, client: &Client, view: &CacheView) {
+    if !view.shared {
+        return;
+    }
+    let name = view.founded_as.as_ref().unwrap_or(&view.name);
+    // A tenant may not list the members.
+    let peers = client.peers().await.unwrap_or_default();
+    let absent: Vec<String> = peers
+        .iter()
+        .filter(|peer| matches!(peer.state, PeerState::Away { .. }))
+        .filter(|peer| !peer.not_dialed && !peer.temporary && covers(&peer.write, name))
+        .map(|peer| member_label(ui, peer.node, peer.name.as_deref()))
+        .collect();
+    if absent.is_empty() {
+        return;
+    }
+    ui.warn(format_args!(
+        "members that may push to \"{}\" are out of reach, and their pushes and pins are destroyed too, even those that this node has not seen: {}",
+        view.name,
+        absent.join(", ")
+    ));
+}
+
+/// Whether one of a member's patterns matches the original name of a cache.
+fn covers(patterns: &[String], name: &CacheName) -> bool {
+    patterns.iter().any(|text| {
+        let pattern = text.parse::<CachePattern>();
+        pattern.is_ok_and(|pattern| pattern.matches(name))
+    })
 }
 
 /// Warns about the given settings that hold only on this node. A node without a cluster gets a note too, since a
@@ -231,9 +259,14 @@ async fn destroy(
     let view = match client.cache(cache).await {
         // The right to destroy a private cache does not include the right to see it.
         Err(error) if error.status() == Some(403) => json!({ "name": cache }),
-        view => json!(view?),
+        view => {
+            let view = view?;
+            warn_of_absent_writers(ui, &client, &view).await;
+            json!(view)
+        }
     };
-    let question = format_args!("Destroy cache \"{cache}\" with all its paths and its key?");
+    let question =
+        format_args!("Destroy cache \"{cache}\" with all its paths, its pins and its key?");
     ui.confirm(confirm, question)?;
     show_caveats(ui, &client.destroy_cache(cache).await?.caveats);
     if json.json {

@@ -131,7 +131,8 @@ pub(super) async fn destroy_cache(
     let name = parse_name(&name)?;
     let services = Arc::clone(&server.services);
     let cache = blocking(move || manage::destroy_cache(&services, &name)).await?;
-    Ok(changed(&server, cache.view(), "they serve the cache").await)
+    let effect = "they serve the cache, and accept pushes that will be discarded,";
+    Ok(changed(&server, cache.view(), effect).await)
 }
 
 pub(super) async fn import_key(

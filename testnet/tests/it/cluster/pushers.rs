@@ -250,3 +250,23 @@ fn a_push_to_a_cache_that_the_member_may_not_read_names_the_missing_right() {
         .exits_with(1)
         .prints("cache taem does not exist");
 }
+
+#[test]
+fn destroying_a_cache_first_names_the_writers_that_are_out_of_reach() {
+    let mut cluster = office(2);
+    cluster.wait_connected(&[0, 1]);
+    let warning = "their pushes and pins are destroyed too";
+    let unconfirmed = ["cache", "destroy", "main"];
+    let asked = cluster[0].run(&unconfirmed).fails();
+    assert!(!asked.stderr.contains(warning), "{asked}");
+
+    let writer = cluster[1].id();
+    cluster[1].kill();
+    until("the absent writer to be named", || {
+        let asked = cluster[0].run(&unconfirmed).fails();
+        asked.stderr.contains(warning) && asked.stderr.contains(&writer)
+    });
+    cluster[0]
+        .run_ok(&["cache", "destroy", "main", "--no-confirm"])
+        .prints("pushes that will be discarded");
+}
