@@ -16,18 +16,18 @@ use attic_p2p::peer_stats::PeerTable;
 use parking_lot::Mutex;
 use tokio::sync::Semaphore;
 
-use crate::cluster::exchange::link::{
-    DataRequest, LinkContext, MEMORY_UNIT, PendingCall, ReplySender, RequestLink,
+use crate::cluster::exchange::request_stream::{
+    DataRequest, MEMORY_UNIT, PendingCall, ReplySender, RequestStream, StreamContext,
 };
 use crate::cluster::exchange::speed_test_queue::SpeedTestQueue;
-use crate::cluster::exchange::stream::LinkError;
+use crate::cluster::exchange::stream::StreamError;
 use crate::cluster::exchange::traffic::TrafficCounters;
 use crate::cluster::exchange::uploads::UploadRateLimiter;
 use crate::sys::log::chain;
 use crate::sys::task::TaskSet;
 
 pub(crate) mod bucket;
-pub(crate) mod link;
+pub(crate) mod request_stream;
 pub(crate) mod speed_test_queue;
 pub(crate) mod stream;
 pub(crate) mod traffic;
@@ -44,12 +44,12 @@ pub(crate) struct ChunkExchange(Arc<ExchangeState>);
 
 struct ExchangeState {
     me: NodeId,
-    link_context: Arc<LinkContext>,
+    stream_context: Arc<StreamContext>,
     peers: Mutex<PeerTable>,
     test_queue: SpeedTestQueue,
     /// The time at which the peer table last observed the progress of the links.
     observed_at: Mutex<Duration>,
-    streams: Mutex<BTreeMap<NodeId, Arc<RequestLink>>>,
+    streams: Mutex<BTreeMap<NodeId, Arc<RequestStream>>>,
     bans: [AtomicU64; BanCause::ALL.len()],
     tasks: Mutex<TaskSet>,
     uploads: UploadRateLimiter,
@@ -88,7 +88,7 @@ impl ChunkExchange {
     ) -> Self {
         Self(Arc::new(ExchangeState {
             me,
-            link_context: Arc::new(LinkContext {
+            stream_context: Arc::new(StreamContext {
                 network,
                 cluster,
                 memory: Arc::new(Semaphore::new(MEMORY_LEN_MAX / MEMORY_UNIT)),
@@ -107,7 +107,7 @@ impl ChunkExchange {
 
     /// Returns the budget for chunks in memory, in units of [`MEMORY_UNIT`].
     pub(crate) fn memory(&self) -> Arc<Semaphore> {
-        Arc::clone(&self.0.link_context.memory)
+        Arc::clone(&self.0.stream_context.memory)
     }
 
     pub(crate) fn uploads(&self) -> &UploadRateLimiter {
@@ -119,7 +119,7 @@ impl ChunkExchange {
     }
 
     pub(crate) fn links(&self) -> &LinkTable {
-        self.0.link_context.network.links()
+        self.0.stream_context.network.links()
     }
 
     /// Sends a request without blocking. The replies go to `to`, and the last one may report a closed stream.
@@ -130,10 +130,10 @@ impl ChunkExchange {
         request: DataRequest,
         to: &ReplySender,
     ) -> Option<PendingCall> {
-        if self.0.link_context.memory.is_closed() || self.is_banned(&node) {
+        if self.0.stream_context.memory.is_closed() || self.is_banned(&node) {
             return None;
         }
-        self.open_link(node).request(request, to)
+        self.open_stream(node).request(request, to)
     }
 
     pub(crate) fn is_banned(&self, node: &NodeId) -> bool {
@@ -170,16 +170,16 @@ impl ChunkExchange {
     pub(crate) fn enforce_ban(&self, node: NodeId, time: Duration, cause: BanCause, why: &str) {
         tracing::warn!(peer = %node, ?time, why, "peer banned");
         self.0.bans[cause as usize].fetch_add(1, Ordering::Relaxed);
-        if let Some(link) = self.0.streams.lock().get(&node) {
-            link.close();
+        if let Some(stream) = self.0.streams.lock().get(&node) {
+            stream.close();
         }
-        let network = self.0.link_context.network.clone();
+        let network = self.0.stream_context.network.clone();
         let why = why.to_owned();
         self.spawn(async move { network.ban(node, time, why).await });
     }
 
     pub(crate) fn traffic(&self) -> &TrafficCounters {
-        &self.0.link_context.traffic
+        &self.0.stream_context.traffic
     }
 
     pub(crate) fn test_queue(&self) -> &SpeedTestQueue {
@@ -195,7 +195,7 @@ impl ChunkExchange {
 
     /// Returns the speed of the connection to a peer, or `None` if the peer is not connected.
     pub(crate) fn speed(&self, node: &NodeId) -> Option<LinkSpeed> {
-        let status = self.0.link_context.network.status();
+        let status = self.0.stream_context.network.status();
         let peer = status.peer(node)?;
         let round_trip = peer.min_rtt.unwrap_or_default();
         Some(self.links().link_to(*node).speed(peer.since, round_trip))
@@ -213,24 +213,24 @@ impl ChunkExchange {
 
     /// Closes all streams and waits for them. Later requests fail.
     pub(crate) async fn shutdown(&self) {
-        self.0.link_context.memory.close();
+        self.0.stream_context.memory.close();
         let tasks = std::mem::take(&mut *self.0.tasks.lock());
         tasks.shutdown().await;
         self.0.streams.lock().clear();
     }
 
-    fn open_link(&self, node: NodeId) -> Arc<RequestLink> {
+    fn open_stream(&self, node: NodeId) -> Arc<RequestStream> {
         let mut streams = self.0.streams.lock();
-        if let Some(open) = streams.get(&node).filter(|link| !link.is_closed()) {
+        if let Some(open) = streams.get(&node).filter(|stream| !stream.is_closed()) {
             return Arc::clone(open);
         }
         if streams.len() >= PEERS_MAX {
-            streams.retain(|_, link| !link.is_closed());
+            streams.retain(|_, stream| !stream.is_closed());
         }
-        let (link, queue) = RequestLink::new(node, Arc::clone(&self.0.link_context));
-        streams.insert(node, Arc::clone(&link));
+        let (stream, queue) = RequestStream::new(node, Arc::clone(&self.0.stream_context));
+        streams.insert(node, Arc::clone(&stream));
         drop(streams);
-        let running = Arc::clone(&link);
+        let running = Arc::clone(&stream);
         let inner = Arc::downgrade(&self.0);
         self.spawn(async move {
             let outcome = running.run(queue).await;
@@ -238,14 +238,16 @@ impl ChunkExchange {
                 exchange.on_stream_ended(node, outcome);
             }
         });
-        link
+        stream
     }
 
     /// Bans the peer if it violated the protocol on a stream, in either direction.
-    pub(crate) fn on_stream_ended(&self, peer: NodeId, outcome: Result<(), LinkError>) {
+    pub(crate) fn on_stream_ended(&self, peer: NodeId, outcome: Result<(), StreamError>) {
         match outcome {
             Ok(()) => {}
-            Err(LinkError::Violation(why)) => self.ban(peer, BanCause::Protocol, &why.to_string()),
+            Err(StreamError::Violation(why)) => {
+                self.ban(peer, BanCause::Protocol, &why.to_string())
+            }
             Err(error) => tracing::debug!(%peer, cause = chain(&error), "stream ended"),
         }
     }

@@ -7,7 +7,7 @@ use attic_p2p::wire::{CREDIT_WINDOW, ChunkRange, RequestPriority};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
-use crate::cluster::exchange::link::{DataRequest, ReplyData};
+use crate::cluster::exchange::request_stream::{DataRequest, ReplyData};
 use crate::cluster::network::request::JoinSpeedTestQueue;
 use crate::tests::member::{TestMember, founder_reader_outsider};
 use crate::tests::world::{ServingMode, noise};

@@ -18,7 +18,7 @@ use tokio::sync::mpsc;
 use crate::caches::announced_nar::AnnouncedNar;
 use crate::caches::samples::nar_of_file;
 use crate::cluster::exchange::BanCause;
-use crate::cluster::exchange::link::{DataRequest, ReplyData};
+use crate::cluster::exchange::request_stream::{DataRequest, ReplyData};
 use crate::cluster::requests::delta_bases::DeltaBaseOpener;
 use crate::fetch::source::deltas::DeltaDecoder;
 use crate::local_node::delta_base::DeltaBase;

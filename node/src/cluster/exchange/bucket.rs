@@ -24,7 +24,7 @@ use tokio::task::JoinSet;
 use crate::bucket::excerpt::PackExcerpt;
 use crate::bucket::runs::{ReadRun, group_into_runs};
 use crate::bucket::{ReadError, SharedBucket};
-use crate::cluster::exchange::link::{
+use crate::cluster::exchange::request_stream::{
     DataRequest, MEMORY_UNIT, PendingCall, ReceivedFrame, ReplyData, ReplyRecipient, ReplySender,
     matches_entry,
 };
@@ -38,7 +38,7 @@ pub(crate) const BUCKET: NodeId = NodeId::from_bytes([0xff; 32]);
 /// Handles the requests of the chunk exchange protocol by reading from the bucket.
 pub(crate) struct BucketChunkSource {
     shared: Arc<SharedBucket>,
-    /// The memory budget for received chunks, in permits of [`MEMORY_UNIT`] bytes. The links to peers share it.
+    /// The memory budget for received chunks, in permits of [`MEMORY_UNIT`] bytes. The streams to peers share it.
     memory: Arc<Semaphore>,
     reads: Semaphore,
     lookups: Mutex<ExpiringMap<ChunkedNarId, Arc<NarLookup>>>,

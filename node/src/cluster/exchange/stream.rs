@@ -41,11 +41,11 @@ impl FrameReader {
     }
 
     /// Waits for the peer's greeting, unless it has already arrived.
-    pub(crate) async fn read_greeting(&mut self) -> Result<(), LinkError> {
+    pub(crate) async fn read_greeting(&mut self) -> Result<(), StreamError> {
         if self.is_greeted {
             return Ok(());
         }
-        match self.read_frame().await?.ok_or(LinkError::Ended)? {
+        match self.read_frame().await?.ok_or(StreamError::Ended)? {
             Frame::Hello(hello) if hello.protocol >= PROTOCOL => {
                 if hello.cluster != self.cluster {
                     return Err(ProtocolViolation::Cluster.into());
@@ -57,7 +57,7 @@ impl FrameReader {
         }
     }
 
-    pub(crate) async fn next(&mut self) -> Result<Option<Frame>, LinkError> {
+    pub(crate) async fn next(&mut self) -> Result<Option<Frame>, StreamError> {
         self.read_greeting().await?;
         match self.read_frame().await? {
             Some(Frame::Hello(_)) => Err(ProtocolViolation::Greeting.into()),
@@ -65,7 +65,7 @@ impl FrameReader {
         }
     }
 
-    async fn read_frame(&mut self) -> Result<Option<Frame>, LinkError> {
+    async fn read_frame(&mut self) -> Result<Option<Frame>, StreamError> {
         loop {
             if let Some(frame) = self.decoder.next().map_err(ProtocolViolation::Wire)? {
                 return Ok(Some(frame));
@@ -78,14 +78,14 @@ impl FrameReader {
     }
 }
 
-pub(crate) async fn send(sender: &mut BulkSender, frame: EncodedFrame) -> Result<(), LinkError> {
+pub(crate) async fn send(sender: &mut BulkSender, frame: EncodedFrame) -> Result<(), StreamError> {
     Ok(sender.send(&frame.head, &frame.body).await?)
 }
 
 /// The reason why a stream ended, other than being idle. `Stalled` means that the peer was silent for too long, and
 /// `Stuck` that this node closed the stream, because its queue of requests was full or the peer was banned.
 #[derive(Debug, Error)]
-pub(crate) enum LinkError {
+pub(crate) enum StreamError {
     #[error("open bulk stream")]
     Open(#[from] OpenStreamError),
     #[error(transparent)]

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::cluster::exchange::link::matches_entry;
+use crate::cluster::exchange::request_stream::matches_entry;
 use crate::fetch::download::error::DownloadError;
 use crate::fetch::download::spec::{DownloadSpec, NarEncoding};
 use crate::fetch::download::spool::{Spool, SpoolExtent};

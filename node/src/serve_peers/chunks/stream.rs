@@ -10,7 +10,7 @@ use attic_p2p::wire::{EncodedFrame, Frame};
 use tokio::sync::mpsc::{Receiver, Sender};
 
 use crate::cluster::exchange::ChunkExchange;
-use crate::cluster::exchange::stream::{BATCH_LEN_MAX, FrameReader, LinkError, greeting, send};
+use crate::cluster::exchange::stream::{BATCH_LEN_MAX, FrameReader, StreamError, greeting, send};
 
 pub(super) enum StreamMessage {
     /// A frame was received or sent.
@@ -46,7 +46,7 @@ impl StreamTask {
         let _ = self.inbox.send(StreamMessage::Ended(self.id)).await;
     }
 
-    async fn read(&self, receiver: BulkReceiver) -> Result<(), LinkError> {
+    async fn read(&self, receiver: BulkReceiver) -> Result<(), StreamError> {
         let peer = self.id.peer;
         let mut frames = FrameReader::new(receiver, self.cluster);
         while let Some(frame) = frames.next().await? {
@@ -60,7 +60,7 @@ impl StreamTask {
         &self,
         mut sender: BulkSender,
         mut queue: Receiver<Frame>,
-    ) -> Result<(), LinkError> {
+    ) -> Result<(), StreamError> {
         send(&mut sender, greeting(self.cluster).encode()).await?;
         let peer = self.id.peer;
         let mut batch = Vec::new();
@@ -88,7 +88,7 @@ impl StreamTask {
         sender: &mut BulkSender,
         batch: &mut Vec<u8>,
         frame: EncodedFrame,
-    ) -> Result<(), LinkError> {
+    ) -> Result<(), StreamError> {
         let uploads = self.exchange.uploads();
         batch.extend_from_slice(&frame.head);
         if frame.body.len() < BATCH_LEN_MAX && !uploads.is_limited() {

@@ -11,7 +11,7 @@ use attic_store::ChunkId;
 use attic_store::manifest::ManifestEntry;
 
 use crate::cluster::exchange::bucket::BUCKET;
-use crate::cluster::exchange::link::{ReceivedFrame, matches_entry};
+use crate::cluster::exchange::request_stream::{ReceivedFrame, matches_entry};
 use crate::fetch::download::active::Download;
 use crate::fetch::download::block::{ReceivedBlock, decode_frame};
 use crate::fetch::download::chunk_map::ChunkMap;

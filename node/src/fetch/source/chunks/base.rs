@@ -6,7 +6,7 @@ use attic_store::ChunkId;
 use attic_store::delta::BaseRegion;
 use attic_store::manifest::ManifestEntry;
 
-use crate::cluster::exchange::link::matches_entry;
+use crate::cluster::exchange::request_stream::matches_entry;
 use crate::fetch::download::chunk_map::ChunkMap;
 use crate::fetch::source::deltas::{DecodedDelta, DeltaDecoder};
 

@@ -10,7 +10,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::cluster::exchange::ChunkExchange;
 use crate::cluster::exchange::bucket::{BUCKET, BucketChunkSource};
-use crate::cluster::exchange::link::{DataRequest, PendingCall, ReplySender};
+use crate::cluster::exchange::request_stream::{DataRequest, PendingCall, ReplySender};
 use crate::fetch::source::chunks::crowd::CrowdedHolders;
 use crate::fetch::source::chunks::holders::HolderLookup;
 

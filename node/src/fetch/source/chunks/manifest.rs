@@ -6,7 +6,7 @@ use attic_store::manifest::Manifest;
 use bytes::{Bytes, BytesMut};
 
 use crate::caches::announced_nar::AnnouncedNar;
-use crate::cluster::exchange::link::MANIFEST_PART_LEN_MIN;
+use crate::cluster::exchange::request_stream::MANIFEST_PART_LEN_MIN;
 use crate::fetch::download::chunk_map::ChunkMap;
 
 /// Collects the parts of a manifest from one peer, and checks the result against the hash in the path's signed record.

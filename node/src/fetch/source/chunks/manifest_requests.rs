@@ -8,7 +8,7 @@ use attic_p2p::ids::NodeId;
 use attic_p2p::link::LinkTable;
 use tokio::time::Instant;
 
-use crate::cluster::exchange::link::{PendingCall, ReplyData, ReplyEnvelope};
+use crate::cluster::exchange::request_stream::{PendingCall, ReplyData, ReplyEnvelope};
 use crate::fetch::source::chunks::manifest::ManifestAssembler;
 
 /// Tracks the open and refused requests for one manifest. The transfer sends the requests, at most one to each peer.

@@ -15,7 +15,7 @@ use attic_p2p::progress::RATE_SPAN;
 use attic_p2p::wire::{HeldSections, SectionSet};
 use tokio::time::Instant;
 
-use crate::cluster::exchange::link::PendingCall;
+use crate::cluster::exchange::request_stream::PendingCall;
 
 pub(super) struct TransferPeer {
     pub(super) tier: SourceTier,
@@ -224,7 +224,7 @@ mod tests {
     use tokio::time::advance;
 
     use super::*;
-    use crate::cluster::exchange::link::ReplyRecipient;
+    use crate::cluster::exchange::request_stream::ReplyRecipient;
 
     fn queried_holder(link: &PeerLink) -> TransferPeer {
         let (listener, _inbox) = mpsc::channel(1);

@@ -13,7 +13,7 @@ use attic_p2p::wire::{ChunkedNarId, RequestPriority};
 
 use crate::cluster::exchange::BanCause;
 use crate::cluster::exchange::bucket::BUCKET;
-use crate::cluster::exchange::link::{
+use crate::cluster::exchange::request_stream::{
     CallId, DataRequest, PendingCall, ReplyData, ReplyEnvelope, ReplySender,
 };
 use crate::fetch::download::active::Download;
@@ -38,7 +38,7 @@ pub(super) struct ChunkScheduler {
     requests: BTreeMap<RequestId, (PendingCall, u32)>,
     /// Maps the call id in a reply to its request. A cancelled request stays here, so that its late chunks are used.
     calls: BTreeMap<CallId, RequestId>,
-    /// The frames that wait to be verified. The memory budget that all links share bounds them.
+    /// The frames that wait to be verified. The memory budget that all streams share bounds them.
     pub(super) arrivals: VecDeque<UncheckedFrame>,
     /// The newly completed sections, which the transfer has yet to announce to other peers.
     pub(super) gained: Vec<u32>,

@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use crate::caches::announced_nar::AnnouncedNar;
 use crate::cluster::exchange::BanCause;
 use crate::cluster::exchange::bucket::BUCKET;
-use crate::cluster::exchange::link::{
+use crate::cluster::exchange::request_stream::{
     DataRequest, PendingCall, ReplyData, ReplyEnvelope, ReplySender, matches_entry,
 };
 use crate::directory::events::EventSubscription;
@@ -590,10 +590,10 @@ fn insert_all(set: &mut SectionSet, sections: impl IntoIterator<Item = u32>) {
 
 /// At most this many frames are checked at a time.
 const BATCH_MAX: usize = 32;
-/// Limits the replies that are queued for a transfer. Links wait when the queue is full.
+/// Limits the replies that are queued for a transfer. Streams wait when the queue is full.
 const INBOX_MAX: usize = 256;
 /// How long a broken stream may take to resume. This is longer than the network takes to look for another relay.
 const RESUME_MAX: Duration = Duration::from_secs(10);
 const RETRY_AFTER_FAILURE: Duration = Duration::from_millis(500);
-/// The search for sources, which also retries failed links, runs at least this often.
+/// The search for sources, which also retries failed streams, runs at least this often.
 const SEARCH_EVERY: Duration = Duration::from_millis(500);

@@ -11,7 +11,7 @@ use attic_p2p::ids::NodeId;
 use attic_p2p::wire::HeldSections;
 
 use crate::cluster::exchange::bucket::BUCKET;
-use crate::cluster::exchange::link::DataRequest;
+use crate::cluster::exchange::request_stream::DataRequest;
 use crate::fetch::source::chunks::crowd::SMALL_LEN;
 use crate::fetch::source::chunks::peer::TransferPeer;
 use crate::fetch::source::chunks::transfer::RunningChunkTransfer;

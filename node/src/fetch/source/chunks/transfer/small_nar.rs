@@ -14,7 +14,7 @@ use attic_p2p::provider::SMALL_LEN_MAX;
 use tokio::time::{Instant, timeout_at};
 
 use crate::cluster::exchange::BanCause;
-use crate::cluster::exchange::link::{CallId, DataRequest, PendingCall, ReplyData};
+use crate::cluster::exchange::request_stream::{CallId, DataRequest, PendingCall, ReplyData};
 use crate::fetch::download::chunk_map::ChunkMap;
 use crate::fetch::download::error::DownloadError;
 use crate::fetch::source::chunks::arrival::{UncheckedFrame, verify_frames};

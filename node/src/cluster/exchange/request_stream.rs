@@ -1,12 +1,12 @@
-//! A *link* is a stream that carries this node's requests for the chunks of NARs to one peer. Each chunk travels as one
-//! zstd frame, or as a delta.
+//! A *request stream* carries this node's requests for the chunks of NARs to one peer. Each chunk travels as one zstd
+//! frame, or as a delta.
 //!
-//! A link numbers its requests and routes each reply to its caller. It never retries: when it ends, waiting callers
-//! receive [`ReplyData::Gone`] and retry on another link or peer.
+//! A stream numbers its requests and routes each reply to its caller. It never retries: when it ends, waiting callers
+//! receive [`ReplyData::Gone`] and retry on another stream or peer.
 //!
-//! A peer cannot make a link buffer more than was requested. Unsolicited replies, excess replies and bytes beyond the
-//! peer's credit are [`ProtocolViolation`]s and end the link. Credit is returned when a chunk's [`ReceivedFrame`] is
-//! dropped, which bounds memory whatever the peer does. A link stops reading when the memory budget that all links
+//! A peer cannot make a stream buffer more than was requested. Unsolicited replies, excess replies and bytes beyond the
+//! peer's credit are [`ProtocolViolation`]s and end the stream. Credit is returned when a chunk's [`ReceivedFrame`] is
+//! dropped, which bounds memory whatever the peer does. A stream stops reading when the memory budget that all streams
 //! share is exhausted.
 
 use std::collections::BTreeMap;
@@ -31,7 +31,7 @@ use tokio::task::AbortHandle;
 use tokio::time::sleep;
 
 use crate::cluster::exchange::stream::{
-    BATCH_LEN_MAX, FrameReader, LinkError, ProtocolViolation, greeting, send,
+    BATCH_LEN_MAX, FrameReader, ProtocolViolation, StreamError, greeting, send,
 };
 use crate::cluster::exchange::traffic::TrafficCounters;
 
@@ -114,7 +114,7 @@ pub(crate) enum ReplyData {
     NotFound(Option<u32>),
     /// The peer failed or refused.
     Error,
-    /// The link ended; nothing more will come.
+    /// The stream ended; nothing more will come.
     Gone,
 }
 
@@ -166,9 +166,9 @@ pub(crate) struct PendingCall {
     source: ReplySource,
 }
 
-/// The link or local task that produces the replies to a request.
+/// The stream or local task that produces the replies to a request.
 enum ReplySource {
-    RequestLink(Arc<RequestLink>, RequestNumber),
+    RequestStream(Arc<RequestStream>, RequestNumber),
     Task(AbortHandle),
 }
 
@@ -183,19 +183,19 @@ impl PendingCall {
 impl Drop for PendingCall {
     fn drop(&mut self) {
         match &self.source {
-            ReplySource::RequestLink(link, number) => link.cancel_request(*number),
+            ReplySource::RequestStream(stream, number) => stream.cancel_request(*number),
             ReplySource::Task(task) => task.abort(),
         }
     }
 }
 
-/// The channel for replies. Its receiver must be drained, or links block.
+/// The channel for replies. Its receiver must be drained, or streams block.
 pub(crate) type ReplySender = mpsc::Sender<ReplyEnvelope>;
 
 /// A stream to one peer, which is open or being opened. The `ChunkExchange` creates it and runs its task.
-pub(crate) struct RequestLink {
+pub(crate) struct RequestStream {
     node: NodeId,
-    context: Arc<LinkContext>,
+    context: Arc<StreamContext>,
     outbox: mpsc::Sender<EncodedFrame>,
     routes: Mutex<ReplyRoutes>,
     consumed: Arc<UnreturnedCredit>,
@@ -204,7 +204,7 @@ pub(crate) struct RequestLink {
     closing: Notify,
 }
 
-/// The open requests of a link, by which it routes replies and detects unsolicited ones.
+/// The open requests of a stream, by which it routes replies and detects unsolicited ones.
 struct ReplyRoutes {
     open: BTreeMap<RequestNumber, ReplyRoute>,
     next: RequestNumber,
@@ -220,7 +220,7 @@ struct ReplyRoute {
     replies_left: u32,
 }
 
-pub(crate) struct LinkContext {
+pub(crate) struct StreamContext {
     pub(crate) network: NetworkHandle,
     pub(crate) cluster: ClusterId,
     /// The memory budget for received chunks, in units of [`MEMORY_UNIT`].
@@ -228,11 +228,11 @@ pub(crate) struct LinkContext {
     pub(crate) traffic: TrafficCounters,
 }
 
-impl RequestLink {
-    /// Creates a link and the queue to pass to [`RequestLink::run`].
+impl RequestStream {
+    /// Creates a stream and the queue to pass to [`RequestStream::run`].
     pub(crate) fn new(
         node: NodeId,
-        context: Arc<LinkContext>,
+        context: Arc<StreamContext>,
     ) -> (Arc<Self>, mpsc::Receiver<EncodedFrame>) {
         let (outbox, queue) = mpsc::channel(OUTBOX_MAX);
         let routes = ReplyRoutes {
@@ -242,7 +242,7 @@ impl RequestLink {
             is_closed: false,
             used_at: Instant::now(),
         };
-        let link = Self {
+        let stream = Self {
             node,
             context,
             outbox,
@@ -251,10 +251,10 @@ impl RequestLink {
             granted: AtomicU64::new(CREDIT_WINDOW.into()),
             closing: Notify::new(),
         };
-        (Arc::new(link), queue)
+        (Arc::new(stream), queue)
     }
 
-    /// Sends a request without blocking. Returns `None` if the link is closed, or closes because its queue is full.
+    /// Sends a request without blocking. Returns `None` if the stream is closed, or closes because its queue is full.
     pub(crate) fn request(
         self: &Arc<Self>,
         request: DataRequest,
@@ -277,7 +277,7 @@ impl RequestLink {
             request,
         };
         let id = route.caller.call;
-        let source = ReplySource::RequestLink(Arc::clone(self), number);
+        let source = ReplySource::RequestStream(Arc::clone(self), number);
         routes.open.insert(number, route);
         routes.used_at = Instant::now();
         Some(PendingCall { id, source })
@@ -287,7 +287,7 @@ impl RequestLink {
         self.routes.lock().is_closed
     }
 
-    /// Makes [`RequestLink::run`] end with [`LinkError::Stuck`].
+    /// Makes [`RequestStream::run`] end with [`StreamError::Stuck`].
     pub(crate) fn close(&self) {
         self.closing.notify_one();
     }
@@ -295,11 +295,11 @@ impl RequestLink {
     /// Opens the stream and serves it until it ends, then notifies all waiting callers.
     ///
     /// **Cancellation**: callers are not notified. Only a shutdown of the exchange cancels this.
-    pub(crate) async fn run(&self, queue: mpsc::Receiver<EncodedFrame>) -> Result<(), LinkError> {
+    pub(crate) async fn run(&self, queue: mpsc::Receiver<EncodedFrame>) -> Result<(), StreamError> {
         let outcome = tokio::select! {
             outcome = self.serve(queue) => outcome,
             () = self.until_idle() => Ok(()),
-            () = self.closing.notified() => Err(LinkError::Stuck),
+            () = self.closing.notified() => Err(StreamError::Stuck),
         };
         self.routes.lock().is_closed = true;
         let waiting = std::mem::take(&mut self.routes.lock().open);
@@ -309,11 +309,11 @@ impl RequestLink {
         outcome
     }
 
-    async fn serve(&self, queue: mpsc::Receiver<EncodedFrame>) -> Result<(), LinkError> {
+    async fn serve(&self, queue: mpsc::Receiver<EncodedFrame>) -> Result<(), StreamError> {
         let network = &self.context.network;
         let opening = network.open_bulk(self.node);
-        let connection = network.link(self.node);
-        let stream = connection.wait(OPEN_TIMEOUT, opening).await??;
+        let link = network.link(self.node);
+        let stream = link.wait(OPEN_TIMEOUT, opening).await??;
         let (sender, receiver) = stream.split();
         tokio::select! {
             outcome = self.write(sender, queue) => outcome,
@@ -326,7 +326,7 @@ impl RequestLink {
         &self,
         mut sender: BulkSender,
         mut queue: mpsc::Receiver<EncodedFrame>,
-    ) -> Result<(), LinkError> {
+    ) -> Result<(), StreamError> {
         send(&mut sender, greeting(self.context.cluster).encode()).await?;
         let mut pending_credit = PendingCreditCounter::default();
         loop {
@@ -352,13 +352,13 @@ impl RequestLink {
     }
 
     /// Routes replies to their callers until the stream fails.
-    async fn read(&self, receiver: BulkReceiver) -> Result<(), LinkError> {
+    async fn read(&self, receiver: BulkReceiver) -> Result<(), StreamError> {
         let context = &self.context;
         let mut frames = FrameReader::new(receiver, context.cluster);
         let mut received = 0;
-        let connection = context.network.link(self.node);
+        let link = context.network.link(self.node);
         let greeted = frames.read_greeting();
-        connection.wait(OPEN_TIMEOUT, greeted).await??;
+        link.wait(OPEN_TIMEOUT, greeted).await??;
         while let Some(frame) = frames.next().await? {
             if let Frame::Data { bytes, .. } | Frame::Delta { bytes, .. } = &frame {
                 received += bytes.len() as u64;
@@ -385,14 +385,14 @@ impl RequestLink {
                 context.network.link(self.node).measure(sample);
                 let units = (frame.bytes.len() / MEMORY_UNIT + 1) as u32;
                 let memory = Arc::clone(&context.memory).acquire_many_owned(units).await;
-                frame.memory = Some(memory.map_err(|_| LinkError::Ended)?);
+                frame.memory = Some(memory.map_err(|_| StreamError::Ended)?);
             }
             caller.send(reply).await;
         }
-        Err(LinkError::Ended)
+        Err(StreamError::Ended)
     }
 
-    /// Waits until the link has been idle for a while, then marks it closed.
+    /// Waits until the stream has been idle for a while, then marks it closed.
     async fn until_idle(&self) {
         loop {
             sleep(IDLE_MAX / 4).await;
