@@ -32,7 +32,7 @@ async fn until_copied(from: &TestMember, to: &TestMember) {
     until("all copies", || (0..PATHS).all(is_copied)).await;
     let member = from.cluster().member.clone();
     until("all copies to be known", || {
-        find_shortfalls(&member).missing == 0
+        find_shortfalls(&member).under_replicated == 0
     })
     .await;
 }

@@ -8,6 +8,7 @@ use crate::caches::SharedCache;
 use crate::caches::contents::{CachedPath, closure};
 use crate::cluster::context::ClusterContext;
 use crate::cluster::network::path_version::PathVersion;
+use crate::cluster::paths::promises::shortage::UncopiedPushes;
 use crate::cluster::provenance::is_upstream;
 
 /// Checks how well the paths of one cache are replicated, for `status`, pushes and leaving. The methods block.
@@ -120,6 +121,36 @@ impl SoleCopyFinder<'_> {
             return PathSample::default();
         }
         self.sample(hashes, RemoteCopyStatus::NotOnServer, Self::known_info)
+    }
+
+    /// Samples this node's pushes that are only here, or on no server. `only_here` has the candidates for the first
+    /// kind, from a scan that began when this node's log ended at `log_end`.
+    pub(crate) fn sample_uncopied_pushes(
+        &self,
+        only_here: &[StorePathHash],
+        log_end: u64,
+    ) -> UncopiedPushes {
+        let only_here = self.sample_only_here(only_here);
+        let servers = self.members.servers().to_vec();
+        // The scan skips a path with enough copies, even if none is on a server, so all of this node's pushes (those
+        // after position 0 of its log) are examined here.
+        let mut pushes = Vec::new();
+        if !servers.is_empty() {
+            let directory = self.context.view.directory();
+            pushes.extend(directory.published_since(self.cache.id, self.context.me, 0));
+        }
+        pushes.dedup();
+        // Copied paths are filtered out first. They gather at the start of the list, and would lower the estimate.
+        pushes.retain(|hash| self.copy_status(*hash) == RemoteCopyStatus::NotOnServer);
+        let not_on_server = self.sample_not_on_server(&pushes);
+        let sampled = only_here.paths.iter().chain(&not_on_server.paths);
+        UncopiedPushes {
+            listed: sampled.map(|(version, _)| version.hash).collect(),
+            unlisted: only_here.omitted,
+            unlisted_not_on_server: not_on_server.omitted,
+            servers,
+            log_end,
+        }
     }
 
     /// Samples the paths with this `status`, except those that an upstream has or `find` does not find. When the sample

@@ -92,10 +92,8 @@ impl ReplicationMonitor {
         let member = &self.member;
         let started_at = Instant::now();
         let found = member.blocking(find_shortfalls).await;
-        // `missing` counts the stored paths with too few copies, and `missed` those that this node has not promised
-        // although it is configured to keep all. `uncopied` has its own pushes that are not yet safe without it.
         let shortage = &member.shortage;
-        shortage.set_under_replicated(found.missing, found.missed);
+        shortage.set_under_replicated(found.under_replicated, found.not_kept);
         shortage.set_uncopied(found.uncopied);
         self.schedule.after_count(started_at.elapsed());
         let is_admin = member.context.members.is_admin();

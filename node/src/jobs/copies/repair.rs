@@ -24,7 +24,7 @@ use crate::cluster::paths::promises::shortage::StuckRepairs;
 use crate::cluster::provenance::is_upstream;
 use crate::jobs::copies::requester::PromiseRequester;
 use crate::jobs::copies::responder::PromiseResponder;
-use crate::jobs::copies::shortfalls::{PathsByCache, SOLE_MAX, sole_paths};
+use crate::jobs::copies::shortfalls::{PathsByCache, scan_shortfalls};
 
 /// Runs repairs. The replication monitor starts one after it has counted copies, and a stopping node runs a short one.
 #[derive(Clone)]
@@ -199,7 +199,7 @@ impl CopyRepairer {
         let sole = self.member.blocking(sole_paths).await;
         let mut paths = sole.values().flatten().count() as u64;
         if paths >= SOLE_MAX as u64 {
-            paths = paths.max(self.member.shortage.missing().paths);
+            paths = paths.max(self.member.shortage.under_replicated().paths);
         }
         if context.local.config.cluster.replicas > 1 && !context.view.is_only_member() {
             paths = paths.max(self.member.announcer.count_pending() as u64);
@@ -211,6 +211,22 @@ impl CopyRepairer {
             );
         }
     }
+}
+
+/// Lists up to [`SOLE_MAX`] *sole* paths: those that have too few copies, and none on a peer or in the bucket. Blocks.
+fn sole_paths(member: &Member) -> PathsByCache {
+    let view = &member.context.view;
+    let mut paths = PathsByCache::new();
+    if view.is_only_member() {
+        return paths;
+    }
+    let sole = scan_shortfalls(&member.context)
+        .filter(|found| found.is_sole_copy() && !view.is_durable(found.cache, found.version.hash));
+    for found in sole.take(SOLE_MAX) {
+        let hashes = paths.entry(found.cache).or_default();
+        hashes.push(found.version.hash);
+    }
+    paths
 }
 
 /// Clients count as active for a second after the total number of their requests has changed.
@@ -231,6 +247,8 @@ impl ClientActivityDetector {
     }
 }
 
+/// A stopping node has other members fetch its sole paths, and has no time for more than this many.
+const SOLE_MAX: usize = 4096;
 const STOP_PAUSE: Duration = Duration::from_millis(100);
 /// While clients use the node, a long repair requests only this many copies after each pause.
 const YIELDING_LEN: usize = 4;

@@ -62,7 +62,7 @@ impl Cluster {
             circuits_carried: status.counters.circuits_carried,
             holes_punched: status.counters.punched,
             promised_paths: self.member.promises.count_promises() as u64,
-            paths_lacking_copies: self.member.shortage.missing().paths,
+            paths_lacking_copies: self.member.shortage.under_replicated().paths,
         }
     }
 }

@@ -382,7 +382,7 @@ impl<'a> UnreplicatedCounter<'a> {
                 .as_ref()
                 .is_some_and(|bucket| bucket.is_reachable());
         let keepers = view.other_keepers_with_bucket();
-        let stuck = self.cluster.member.shortage.missing().stuck;
+        let stuck = self.cluster.member.shortage.under_replicated().stuck;
         // `stuck` describes the paths that got too few copies at the last attempt. If each that has only one copy has
         // it on a server, then `NoRoom` is due to other members, and the server can still take this node's builds.
         let has_server_space =

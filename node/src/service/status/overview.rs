@@ -239,7 +239,7 @@ pub(crate) fn cluster_summary(services: &Services) -> Option<ClusterStatus> {
         admins.insert(known.node);
     }
     // The last background check counted the paths with too few promises; `stuck` says why they get no more copies.
-    let shortage = cluster.member.shortage.missing();
+    let shortage = cluster.member.shortage.under_replicated();
     let mut rights = known.rights.values();
     let stalled = (shortage.paths > 0).then(|| unix_now().saturating_sub(shortage.since));
     Some(ClusterStatus {
@@ -258,7 +258,7 @@ pub(crate) fn cluster_summary(services: &Services) -> Option<ClusterStatus> {
         paths_with_one_copy: shortage.stuck.single_copy,
         one_copy_is_on_server: shortage.stuck.single_copy > 0 && shortage.stuck.is_single_on_server,
         copies_lack_because: shortage.stuck.reason,
-        paths_not_kept: shortage.missed,
+        paths_not_kept: shortage.not_kept,
         paths_without_room: shortage.stuck.without_capacity,
         unrecorded_paths: cluster.member.planner.count_unrecorded_paths(),
         without_copy: lost_paths(&cluster.member),

@@ -14,7 +14,7 @@ use crate::sys::clock::unix_now;
 /// The results of the last scans in `jobs/copies`. They are only reported, and never decide a copy or a deletion.
 #[derive(Default)]
 pub(crate) struct ShortageStats {
-    missing: Mutex<UnderReplicatedCounts>,
+    under_replicated: Mutex<UnderReplicatedCounts>,
     lost: Mutex<LostPathList>,
     uncopied: Mutex<BTreeMap<CacheId, UncopiedPushes>>,
 }
@@ -51,7 +51,7 @@ pub(crate) struct UnderReplicatedCounts {
     /// The Unix time at which their number last fell, or rose from zero.
     pub(crate) since: u64,
     /// If this node is a server, the number of the cluster's paths that it should keep, but does not keep yet.
-    pub(crate) missed: u64,
+    pub(crate) not_kept: u64,
     pub(crate) stuck: StuckRepairs,
 }
 
@@ -63,27 +63,27 @@ pub(crate) struct StuckRepairs {
     /// Whether there are such paths, and each has its one copy on a server, which shows that the server has space.
     pub(crate) is_single_on_server: bool,
     pub(crate) reason: Option<CopyShortageCause>,
-    /// The part of `UnderReplicatedCounts::missed` that this node has no capacity for, and that no upstream has.
+    /// The part of `UnderReplicatedCounts::not_kept` that this node has no capacity for, and that no upstream has.
     pub(crate) without_capacity: u64,
 }
 
 impl ShortageStats {
-    pub(crate) fn missing(&self) -> UnderReplicatedCounts {
-        *self.missing.lock()
+    pub(crate) fn under_replicated(&self) -> UnderReplicatedCounts {
+        *self.under_replicated.lock()
     }
 
     /// Stores new counts, and caps the last repair's counts by them, since those paths may have got copies meanwhile.
-    pub(crate) fn set_under_replicated(&self, paths: u64, missed: u64) {
-        let mut missing = self.missing.lock();
-        if paths < missing.paths || missing.paths == 0 {
-            missing.since = unix_now();
+    pub(crate) fn set_under_replicated(&self, paths: u64, not_kept: u64) {
+        let mut counts = self.under_replicated.lock();
+        if paths < counts.paths || counts.paths == 0 {
+            counts.since = unix_now();
         }
-        missing.paths = paths;
-        missing.missed = missed;
-        missing.stuck.single_copy = missing.stuck.single_copy.min(paths);
-        missing.stuck.without_capacity = missing.stuck.without_capacity.min(missed);
+        counts.paths = paths;
+        counts.not_kept = not_kept;
+        counts.stuck.single_copy = counts.stuck.single_copy.min(paths);
+        counts.stuck.without_capacity = counts.stuck.without_capacity.min(not_kept);
         if paths == 0 {
-            missing.stuck.reason = None;
+            counts.stuck.reason = None;
         }
     }
 
@@ -108,6 +108,6 @@ impl ShortageStats {
     }
 
     pub(crate) fn set_stuck(&self, stuck: StuckRepairs) {
-        self.missing.lock().stuck = stuck;
+        self.under_replicated.lock().stuck = stuck;
     }
 }
