@@ -56,8 +56,8 @@ pub use crate::directory::rejection::SegmentRejection;
 pub use crate::directory::repeats::RecordsToRepeat;
 
 pub use crate::directory::views::{
-    CacheView, PathRetentionInfo, PathStatus, PinView, PushResponsibility, RecordLiveness,
-    RenewalOfRemovedPush, TeamMark, TicketHistory, fallback_names,
+    CacheView, OutdatedMember, PathRetentionInfo, PathStatus, PinView, PushResponsibility,
+    RecordLiveness, RenewalOfRemovedPush, TeamMark, TicketHistory, fallback_names,
 };
 
 mod admin_notes;

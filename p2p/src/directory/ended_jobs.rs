@@ -1,4 +1,5 @@
-//! Decides when the log of a CI job, or of a member that has left, may be dropped. Both are called jobs here.
+//! Decides when a log may be dropped. A log has *ended* if its author, a CI job or a member that has left, will write
+//! no more.
 //!
 //! The effect of a live record must outlast the log. So an administrator, the *heir*, first writes a *repeat* (a copy)
 //! of each live record to its own log. If a record cannot be repeated with the same effect, the log stays.
@@ -11,6 +12,7 @@ use crate::directory::Directory;
 use crate::directory::position::RecordPosition;
 use crate::directory::removals::unix_seconds;
 use crate::directory::repeats::RecordsToRepeat;
+use crate::directory::views::OutdatedMember;
 use crate::ids::{CacheId, NodeId, RecordId};
 use crate::log::{LogError, LogStore};
 use crate::membership::certificate::{CertIssuer, Certificate};
@@ -22,11 +24,10 @@ use crate::record::{
 };
 
 impl Directory {
-    /// The CI jobs and former members that will write no more and whose logs this node has completely, oldest first.
+    /// The authors of the ended logs that this node has completely, oldest first.
     ///
-    /// **Errors**: returns a member that may run a program before 0.9.0. Although it is refused, it may have the
-    /// bucket's key, and would then restore dropped logs and serve removed paths.
-    pub fn ended_jobs(&self, now: UnixTime) -> Result<Vec<NodeId>, NodeId> {
+    /// **Errors**: there are such logs, but an outdated member requires them to stay.
+    pub fn ended_logs(&self, now: UnixTime) -> Result<Vec<NodeId>, OutdatedMember> {
         // CI jobs are not awaited, nor are members that are away longer than tombstones last.
         let oldest_heartbeat = self
             .members_at(now)
@@ -36,36 +37,38 @@ impl Directory {
             })
             .map(|presence| presence.at)
             .min();
-        let mut jobs: Vec<_> = self
+        let mut authors: Vec<_> = self
             .members()
-            .filter(|job| self.has_ended(job, oldest_heartbeat, now))
+            .filter(|author| self.has_ended(author, oldest_heartbeat, now))
             // A keeper's log has the certificate that verifies its journal. Changed rights are bound to the id.
-            .filter(|job| !self.was_ever_keeper(job.node) && self.rights(job.node).is_none())
+            .filter(|author| {
+                !self.was_ever_keeper(author.node) && self.rights(author.node).is_none()
+            })
             .collect();
-        if !jobs.is_empty()
+        if !authors.is_empty()
             && let Some(outdated) = self.find_outdated_member(now)
         {
-            return Err(outdated);
+            return Err(OutdatedMember(outdated));
         }
-        jobs.sort_by_key(|job| job.issued_at);
-        Ok(jobs.into_iter().map(|job| job.node).collect())
+        authors.sort_by_key(|author| author.issued_at);
+        Ok(authors.into_iter().map(|author| author.node).collect())
     }
 
-    /// Whether the grace period after the job's end is over, and no member depends on its log to catch up.
+    /// Whether the grace period after the author's end is over, and no member depends on its log to catch up.
     fn has_ended(
         &self,
-        job: &Certificate,
+        author: &Certificate,
         oldest_heartbeat: Option<UnixTime>,
         now: UnixTime,
     ) -> bool {
-        let Some(gone_since) = self.gone_since(job.node, now) else {
+        let Some(gone_since) = self.gone_since(author.node, now) else {
             return false;
         };
-        let end = gone_since.max(job.not_after);
+        let end = gone_since.max(author.not_after);
         // The last segments of a killed job may have reached only a member that is offline. A member that has missed
         // a checkpoint would take removed records for live without it. In both cases, all members must be back first.
         let needs_heartbeats =
-            self.left_at(job.node).is_none() || self.first_needed_seq(job.node) > 1;
+            self.left_at(author.node).is_none() || self.first_needed_seq(author.node) > 1;
         now > end.plus(LOG_GRACE_PERIOD) && (!needs_heartbeats || oldest_heartbeat > Some(end))
     }
 
@@ -83,47 +86,48 @@ impl Directory {
             })
     }
 
-    /// Adds to `repeats` the live records of `job` that are missing from the log of `heir`. Returns true if none is
-    /// missing, so that the job's log can be dropped. Reads the job's entire log.
+    /// Adds to `repeats` the live records of `author` that are missing from the log of `heir`. Returns true if none
+    /// is missing, so that the author's log can be dropped. Reads that entire log.
     pub fn collect_repeats<L: LogStore>(
         &self,
         log: &L,
         heir: NodeId,
-        job: NodeId,
+        author: NodeId,
         repeats: &mut RecordsToRepeat,
     ) -> Result<bool, LogError> {
         // A repeat counts only if its author may write the cache. Also, every stored segment must have been applied.
         let may_write_all = self
             .member(heir)
             .is_some_and(|heir| heir.scopes.covers_all());
-        if !may_write_all || heir == job || log.last_seq(job) != self.seq(job) {
+        if !may_write_all || heir == author || log.last_seq(author) != self.seq(author) {
             return Ok(false);
         }
-        let (Some(heir), Some(author)) = (self.nodes.number(&heir), self.nodes.number(&job)) else {
+        let (Some(heir), Some(number)) = (self.nodes.number(&heir), self.nodes.number(&author))
+        else {
             return Ok(false);
         };
         // The heir must not vouch for a revoked member, whose log therefore stays while a record needs a repeat.
         let mut discarded = RecordsToRepeat::default();
-        let repeats = if self.is_revoked(job) {
+        let repeats = if self.is_revoked(author) {
             &mut discarded
         } else {
             repeats
         };
-        let mut review = JobLogDropCheck {
+        let mut review = EndedLogReview {
             directory: self,
             log,
             heir,
-            job: author,
+            author: number,
             repeats,
         };
         let mut has_all = true;
-        for seq in self.first_needed_seq(job)..=self.seq(job) {
-            let damaged = || LogError::damaged(job, seq);
-            let segment = log.segment(job, seq)?.ok_or_else(damaged)?;
+        for seq in self.first_needed_seq(author)..=self.seq(author) {
+            let damaged = || LogError::damaged(author, seq);
+            let segment = log.segment(author, seq)?.ok_or_else(damaged)?;
             for entry in segment.entries() {
-                let opened = self.decode_record(author, &entry.record);
-                has_all &= match (opened.record, RecordPosition::of(&entry.dot(job))) {
-                    (Some(record), Some(position)) => review.may_drop(position, record)?,
+                let opened = self.decode_record(number, &entry.record);
+                has_all &= match (opened.record, RecordPosition::of(&entry.dot(author))) {
+                    (Some(record), Some(position)) => review.check_or_repeat(position, record)?,
                     // An unreadable record may go only if it is sealed for a permanently revoked cache.
                     _ => opened.seal.is_some_and(|cache| self.is_ended(cache)),
                 };
@@ -172,18 +176,22 @@ impl Directory {
     }
 }
 
-/// Reviews the log of one CI job. Each method that takes a record, or its contents, returns whether the record may be
-/// dropped. If not, it adds the record to `repeats` if possible. `heir` and `job` are indices into `directory.nodes`.
-struct JobLogDropCheck<'a, L> {
+/// Reviews one ended log. Each `check_or_repeat` method returns whether a record may be dropped. If not, it adds the
+/// record to `repeats` if possible. `heir` and `author` are indices into `directory.nodes`.
+struct EndedLogReview<'a, L> {
     directory: &'a Directory,
     log: &'a L,
     heir: u32,
-    job: u32,
+    author: u32,
     repeats: &'a mut RecordsToRepeat,
 }
 
-impl<L: LogStore> JobLogDropCheck<'_, L> {
-    fn may_drop(&mut self, position: RecordPosition, record: Record) -> Result<bool, LogError> {
+impl<L: LogStore> EndedLogReview<'_, L> {
+    fn check_or_repeat(
+        &mut self,
+        position: RecordPosition,
+        record: Record,
+    ) -> Result<bool, LogError> {
         let directory = self.directory;
         if let Some(cache) = written_cache(&record) {
             match self.counts_in(cache) {
@@ -193,24 +201,26 @@ impl<L: LogStore> JobLogDropCheck<'_, L> {
             }
         }
         Ok(match record {
-            Record::Path(path) => self.may_drop_path(position, &path)?,
-            Record::Attachment(attachment) => self.may_drop_attachment(position, attachment)?,
-            Record::Touch(touch) => self.may_drop_touch(touch),
-            Record::Tombstones(tombstones) => self.may_drop_tombstones(tombstones),
-            Record::Remove(PathRemovalRecord { dots, reason }) => {
-                self.may_drop_removals(dots, reason)?
+            Record::Path(path) => self.check_or_repeat_path(position, &path)?,
+            Record::Attachment(attachment) => {
+                self.check_or_repeat_attachment(position, attachment)?
             }
-            Record::Unpin(dots) => self.may_drop_removals(dots, RemovalReason::Removed)?,
+            Record::Touch(touch) => self.check_or_repeat_touch(touch),
+            Record::Tombstones(tombstones) => self.check_or_repeat_tombstones(tombstones),
+            Record::Remove(PathRemovalRecord { dots, reason }) => {
+                self.check_or_repeat_removals(dots, reason)?
+            }
+            Record::Unpin(dots) => self.check_or_repeat_removals(dots, RemovalReason::Removed)?,
             // A live pin keeps the log, as a repeat would outlive a concurrent `unpin`.
             Record::Pin(pin) => {
-                let dot = directory.dot(self.job, position);
+                let dot = directory.dot(self.author, position);
                 directory.pins(pin.cache).iter().all(|live| live.dot != dot)
             }
             // Notes are not repeated, so live ones keep the log.
             Record::Notes(mut notes) => {
-                !directory.retain_live_notes(self.job, position, &mut notes)
+                !directory.retain_live_notes(self.author, position, &mut notes)
             }
-            // These describe the job itself (its membership, and the NARs that it stores or promises to keep), or go
+            // These describe the author (its membership, and the NARs that it stores or promises to keep), or go
             // with a path's record. They become irrelevant together with their author or their path.
             Record::Member(_)
             | Record::Presence(_)
@@ -237,18 +247,18 @@ impl<L: LogStore> JobLogDropCheck<'_, L> {
         })
     }
 
-    /// Whether the cache still exists and the job was allowed to write it. If not, its records there have no effect,
+    /// Whether the cache still exists and the author was allowed to write it. If not, its records there have no effect,
     /// and the heir must not repeat them. `None` if the cache is unknown. Rights use its original (`genesis`) name.
     fn counts_in(&self, cache: CacheId) -> Option<bool> {
         let directory = self.directory;
         let name = &directory.cache(cache)?.genesis.name;
-        let job = directory.nodes.name(self.job);
-        Some(directory.live_cache(cache).is_some() && directory.was_ever_writer(job, name))
+        let author = directory.nodes.name(self.author);
+        Some(directory.live_cache(cache).is_some() && directory.was_ever_writer(author, name))
     }
 
     /// A path record may go if it is superseded or removed, or if the heir's own record has the same contents, times
-    /// that are no earlier, and still credits the job if that was among the first to push it.
-    fn may_drop_path(
+    /// that are no earlier, and still credits the author if that was among the first to push it.
+    fn check_or_repeat_path(
         &mut self,
         position: RecordPosition,
         path: &PathRecord,
@@ -258,11 +268,11 @@ impl<L: LogStore> JobLogDropCheck<'_, L> {
         let Some((cache, config)) = directory.live_cache(path.cache) else {
             return Ok(true);
         };
-        let row_of = |author| {
+        let row_of = |node| {
             let mut rows = directory.path_rows(cache, hash);
-            rows.find(|row| row.author == author).copied()
+            rows.find(|row| row.author == node).copied()
         };
-        let Some(row) = row_of(self.job).filter(|row| row.position == position) else {
+        let Some(row) = row_of(self.author).filter(|row| row.position == position) else {
             return Ok(true);
         };
         let name = &config.genesis.name;
@@ -274,7 +284,7 @@ impl<L: LogStore> JobLogDropCheck<'_, L> {
         if rows.any(|other| other.tag != row.tag && directory.is_published(other, name)) {
             return Ok(false);
         }
-        let job = *directory.nodes.name(self.job).as_bytes();
+        let author = *directory.nodes.name(self.author).as_bytes();
         let pushers = directory.pushers(self.log, (path.cache, hash), &path.info.nar_hash)?;
         let inherited = directory.first_trusted_record(
             self.log,
@@ -284,7 +294,7 @@ impl<L: LogStore> JobLogDropCheck<'_, L> {
                 repeat.manifest == path.manifest
                     && repeat.pushed_at() >= path.pushed_at()
                     && repeat.used_at >= path.used_at
-                    && (repeat.pushers.contains(&job) || !pushers.contains(&job))
+                    && (repeat.pushers.contains(&author) || !pushers.contains(&author))
             },
         )?;
         let Some((copy, _)) = inherited else {
@@ -292,16 +302,17 @@ impl<L: LogStore> JobLogDropCheck<'_, L> {
             return Ok(false);
         };
         // The bucket keeps data per record, so a durable record stays until its repeat is durable too.
-        Ok(directory.is_durable(copy) || !directory.is_durable(directory.dot(self.job, position)))
+        Ok(directory.is_durable(copy)
+            || !directory.is_durable(directory.dot(self.author, position)))
     }
 
-    fn may_drop_attachment(
+    fn check_or_repeat_attachment(
         &mut self,
         position: RecordPosition,
         attachment: Attachment,
     ) -> Result<bool, LogError> {
         let directory = self.directory;
-        if !directory.is_live_attachment(self.job, position, &attachment) {
+        if !directory.is_live_attachment(self.author, position, &attachment) {
             return Ok(true);
         }
         // An author has one attachment for each key, so a different one cannot be repeated.
@@ -314,7 +325,7 @@ impl<L: LogStore> JobLogDropCheck<'_, L> {
     }
 
     /// Only the latest read of each path is repeated.
-    fn may_drop_touch(&mut self, mut touch: TouchRecord) -> bool {
+    fn check_or_repeat_touch(&mut self, mut touch: TouchRecord) -> bool {
         self.directory.retain_touches_to_copy(self.heir, &mut touch);
         if touch.paths.is_empty() {
             return true;
@@ -325,7 +336,7 @@ impl<L: LogStore> JobLogDropCheck<'_, L> {
     }
 
     /// The heir needs a tombstone that is as recent, with the same reason.
-    fn may_drop_tombstones(&mut self, mut tombstones: TombstoneRecord) -> bool {
+    fn check_or_repeat_tombstones(&mut self, mut tombstones: TombstoneRecord) -> bool {
         let TombstoneRecord {
             cache, reason, at, ..
         } = tombstones;
@@ -342,9 +353,9 @@ impl<L: LogStore> JobLogDropCheck<'_, L> {
         false
     }
 
-    /// A removal of another log's records must be repeated, or they would come back when the job's log is dropped. That
+    /// A removal of another log's records must be repeated, or they would come back when this log is dropped. That
     /// is needless if the heir has removed them for a reason as strong, or if they are void.
-    fn may_drop_removals(
+    fn check_or_repeat_removals(
         &mut self,
         dots: Vec<RecordId>,
         reason: RemovalReason,
@@ -352,13 +363,13 @@ impl<L: LogStore> JobLogDropCheck<'_, L> {
         let directory = self.directory;
         let mut missing = Vec::new();
         for dot in dots {
-            let Some(location @ (author, _)) = directory.locate(&dot) else {
+            let Some(location @ (removed_from, _)) = directory.locate(&dot) else {
                 continue;
             };
             let is_inherited = directory
                 .all_removals(location)
                 .any(|removal| removal.by == self.heir && removal.reason >= reason);
-            if is_inherited || author == self.job || directory.is_void(dot.node, dot.seq) {
+            if is_inherited || removed_from == self.author || directory.is_void(dot.node, dot.seq) {
                 continue;
             }
             let has_effect = match directory.open_dot(&dot, self.log)? {

@@ -8,6 +8,11 @@ use crate::ids::{CacheId, NodeId, RecordId};
 use crate::membership::time::UnixTime;
 use crate::record::{CacheConfig, PathRecord, Pin, RemovalReason};
 
+/// A member that may run a program before 0.9.0. Although it is refused, it may have the bucket's key, and would then
+/// restore dropped logs and serve removed paths.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct OutdatedMember(pub NodeId);
+
 /// The latest decision on whether a cache is a team cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TeamMark {

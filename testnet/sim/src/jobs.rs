@@ -292,7 +292,7 @@ impl AgingCluster {
     }
 
     fn forget_jobs(&mut self) {
-        let ended = self.members[ADMIN].directory().ended_jobs(self.now());
+        let ended = self.members[ADMIN].directory().ended_logs(self.now());
         for jobs in ended
             .expect("no member is older")
             .chunks(EndedJobs::NODES_MAX)

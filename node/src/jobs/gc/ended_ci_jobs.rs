@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use attic_p2p::directory::RecordsToRepeat;
+use attic_p2p::directory::{OutdatedMember, RecordsToRepeat};
 use attic_p2p::ids::NodeId;
 use attic_p2p::membership::ended_jobs::EndedJobs;
 use attic_p2p::membership::genesis::ClusterKey;
@@ -66,13 +66,13 @@ fn due_ci_jobs(context: &ClusterContext, now: UnixTime, by_turn: bool) -> Vec<No
     if by_turn && !is_first {
         return Vec::new();
     }
-    let ended = view.directory().ended_jobs(now);
+    let ended = view.directory().ended_logs(now);
     match ended {
         Ok(mut jobs) => {
             jobs.retain(|job| !context.is_connected(job));
             jobs
         }
-        Err(node) => {
+        Err(OutdatedMember(node)) => {
             tracing::warn!(%node, "the logs of ended CI jobs stay while a member runs a version before 0.9.0: upgrade it, or revoke it if it is gone");
             Vec::new()
         }

@@ -1,6 +1,6 @@
 //! The log of a CI job or a former member is dropped only when nothing is lost with it.
 
-use attic_p2p::directory::{RecordLiveness, RecordsToRepeat, SegmentRejection};
+use attic_p2p::directory::{OutdatedMember, RecordLiveness, RecordsToRepeat, SegmentRejection};
 use attic_p2p::ids::RecordId;
 use attic_p2p::log::LogStore;
 use attic_p2p::membership::Role;
@@ -223,10 +223,13 @@ fn only_the_cluster_key_drops_a_log() {
 fn a_job_ends_after_its_certificate_and_the_last_older_member() {
     let mut older = CLUSTER.writer(3);
     let mut fold = fold(&[&admin(), &older, &job(&[left(0)])]);
-    assert_eq!(fold.directory.ended_jobs(day(31)), Ok(Vec::new()));
-    assert_eq!(fold.directory.ended_jobs(day(33)), Err(older.node()));
+    assert_eq!(fold.directory.ended_logs(day(31)), Ok(Vec::new()));
+    assert_eq!(
+        fold.directory.ended_logs(day(33)),
+        Err(OutdatedMember(older.node()))
+    );
     fold.append(&mut older, presence(1, false));
-    assert_eq!(fold.directory.ended_jobs(day(33)), Ok(vec![node(JOB)]));
+    assert_eq!(fold.directory.ended_logs(day(33)), Ok(vec![node(JOB)]));
 }
 
 #[test]
@@ -234,9 +237,9 @@ fn a_killed_job_ends_once_every_member_has_sent_a_later_heartbeat() {
     let mut sleeper = CLUSTER.writer(3);
     sleeper.append(&[presence(0, false)]);
     let mut fold = fold(&[&admin(), &sleeper, &job(&[])]);
-    assert_eq!(fold.directory.ended_jobs(day(33)), Ok(Vec::new()));
+    assert_eq!(fold.directory.ended_logs(day(33)), Ok(Vec::new()));
     fold.append(&mut sleeper, presence(33, false));
-    assert_eq!(fold.directory.ended_jobs(day(33)), Ok(vec![node(JOB)]));
+    assert_eq!(fold.directory.ended_logs(day(33)), Ok(vec![node(JOB)]));
 }
 
 #[test]
@@ -251,10 +254,13 @@ fn a_former_member_ends_once_all_members_refuse_its_id() {
     heartbeat.abilities = postcard::from_bytes(&[0xf3, 0x02]).unwrap();
     older.append(&[Record::Presence(heartbeat)]);
     let mut fold = fold(&[&admin(), &older, &former]);
-    assert_eq!(fold.directory.ended_jobs(day(43)), Err(older.node()));
+    assert_eq!(
+        fold.directory.ended_logs(day(43)),
+        Err(OutdatedMember(older.node()))
+    );
     fold.append(&mut older, presence(42, false));
-    assert_eq!(fold.directory.ended_jobs(day(42)), Ok(Vec::new()));
-    assert_eq!(fold.directory.ended_jobs(day(43)), Ok(vec![node(JOB)]));
+    assert_eq!(fold.directory.ended_logs(day(42)), Ok(Vec::new()));
+    assert_eq!(fold.directory.ended_logs(day(43)), Ok(vec![node(JOB)]));
 }
 
 #[test]
@@ -263,7 +269,7 @@ fn a_former_keeper_never_ends() {
     let certificate = CLUSTER.certificate_as(Role::Keeper, JOB, Scopes::all());
     former.append(&[Record::Member(certificate), presence(0, false), left(0)]);
     let fold = fold(&[&admin(), &former]);
-    assert_eq!(fold.directory.ended_jobs(day(33)), Ok(Vec::new()));
+    assert_eq!(fold.directory.ended_logs(day(33)), Ok(Vec::new()));
 }
 
 #[test]
@@ -301,10 +307,10 @@ fn a_log_with_a_checkpoint_is_dropped_once_every_member_has_been_back() {
     job.checkpoint(&entries);
     fold.apply_all(job.segments.iter());
     assert!(fold.directory.first_needed_seq(job.node()) > 1);
-    assert_eq!(fold.directory.ended_jobs(day(33)), Ok(Vec::new()));
+    assert_eq!(fold.directory.ended_logs(day(33)), Ok(Vec::new()));
 
     fold.append(&mut sleeper, presence(33, false));
-    assert_eq!(fold.directory.ended_jobs(day(33)), Ok(vec![node(JOB)]));
+    assert_eq!(fold.directory.ended_logs(day(33)), Ok(vec![node(JOB)]));
     assert!(write_repeats(&mut fold, &mut admin));
     fold.append(&mut admin, forget(&CLUSTER.key));
     assert!(fold.has(7));
