@@ -217,7 +217,7 @@ impl LocalNode {
     /// Whether nothing new can be stored. Queries the file system for its free space; otherwise cheap.
     pub(crate) fn is_full(&self) -> bool {
         // An error is reported where the store is used.
-        matches!(self.store.admits(1), Ok(false))
+        matches!(self.store.fits_after_eviction(1), Ok(false))
     }
 }
 

@@ -90,7 +90,7 @@ impl Push {
     /// Like `free_space`, but fails if the bytes could never fit below the size cap.
     pub(crate) fn require_space(&self, len: u64) -> Result<(), StoreError> {
         self.free_space(len)?;
-        self.services.local.store.check_fits(len)
+        self.services.local.store.check_fits_under_cap(len)
     }
 
     /// Returns the NAR bytes that the cache's quota, if any, leaves for new paths that take the place of `replaced`.

@@ -202,7 +202,7 @@ impl StoreInner {
         let predates_cap = victim.len > 2 * self.options.pack_len_target
             || self.options.size_cap.is_some_and(|cap| total > cap);
         total + victim.live_bytes <= thresholds.cap
-            || (predates_cap && self.fits_into_reserve(victim.live_bytes))
+            || (predates_cap && self.fits_on_disk_with_reserve(victim.live_bytes))
     }
 
     /// The sealed packs that are mostly dead, are small and many, or with `full` have any garbage. Cheapest first.

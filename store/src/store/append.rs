@@ -43,7 +43,7 @@ impl<'a> RecordAppender<'a> {
             return Ok((at, ChunkWriteOutcome::AlreadyStored));
         }
         let len = (HEADER_LEN + frame.len()) as u64;
-        if cap == CapEnforcement::Enforced && !self.store.has_space(len)? {
+        if cap == CapEnforcement::Enforced && !self.store.fits_without_eviction(len)? {
             // Return the writer first, so its pack's garbage can be collected too.
             self.check_in();
             self.store.make_space(len)?;

@@ -2,6 +2,14 @@
 //!
 //! Usage is the packs plus the derived bytes: the index, the locator and the emergency space. Eviction begins at
 //! `thresholds.start`, a little below `thresholds.cap`.
+//!
+//! | whether bytes fit | the cap | the disk |
+//! |---|---|---|
+//! | `check_fits_under_cap` | after evicting all that may go | not checked |
+//! | `fits_after_eviction` | after evicting all that may go | keeps its reserve |
+//! | `fits_without_eviction` | as the store is now | keeps its reserve |
+//! | `check_fits_on_disk` | not checked | keeps its reserve |
+//! | `fits_on_disk_with_reserve` | not checked | may use its reserve and the emergency space |
 
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -42,7 +50,7 @@ impl Store {
     }
 
     /// Fails if `len` bytes cannot fit under the cap even after evicting everything evictable.
-    pub fn check_fits(&self, len: u64) -> Result<()> {
+    pub fn check_fits_under_cap(&self, len: u64) -> Result<()> {
         let room = self.capacity_for(len)?;
         if len <= room {
             return Ok(());
@@ -67,8 +75,8 @@ impl Store {
     }
 
     /// Whether `len` more bytes can be stored, evicting if necessary.
-    pub fn admits(&self, len: u64) -> Result<bool> {
-        match self.inner.check_free_space(len) {
+    pub fn fits_after_eviction(&self, len: u64) -> Result<bool> {
+        match self.inner.check_fits_on_disk(len) {
             Ok(()) => Ok(self.capacity_for(len)? >= len),
             Err(StoreError::NoSpace { .. }) => Ok(false),
             Err(error) => Err(error),
@@ -128,8 +136,8 @@ impl StoreInner {
     /// Whether `len` more bytes fit without a collection.
     ///
     /// **Errors**: [`StoreError::NoSpace`] if the disk itself is nearly full.
-    pub(crate) fn has_space(&self, len: u64) -> Result<bool> {
-        self.check_free_space(len)?;
+    pub(crate) fn fits_without_eviction(&self, len: u64) -> Result<bool> {
+        self.check_fits_on_disk(len)?;
         let Some(thresholds) = self.eviction_thresholds() else {
             return Ok(true);
         };
@@ -154,7 +162,7 @@ impl StoreInner {
         let cap = thresholds.cap;
         self.shrink(thresholds, len)?;
         let size = self.size.total() + len;
-        // If too little was freed, `has_space` allows some growth first, so that not every chunk starts a collection.
+        // If too little was freed, some growth is allowed first, so that not every chunk starts a collection.
         let retry_at = if size <= thresholds.start {
             0
         } else {
@@ -169,7 +177,7 @@ impl StoreInner {
     }
 
     /// Refuses chunks before the disk is completely full. A reserve stays free for metadata and removals.
-    pub(crate) fn check_free_space(&self, len: u64) -> Result<()> {
+    pub(crate) fn check_fits_on_disk(&self, len: u64) -> Result<()> {
         let (disk, free) = self.disk_space()?;
         let reserve = RESERVE_MAX.min(disk / 8);
         if len.saturating_add(reserve) <= free {
@@ -180,7 +188,7 @@ impl StoreInner {
     }
 
     /// Whether `len` bytes fit on the disk if the reserve and the emergency space are used too.
-    pub(crate) fn fits_into_reserve(&self, len: u64) -> bool {
+    pub(crate) fn fits_on_disk_with_reserve(&self, len: u64) -> bool {
         self.disk_space()
             .is_ok_and(|(_, free)| len <= free + self.emergency_space.bytes())
     }

@@ -82,7 +82,7 @@ impl StoreInner {
     pub(crate) fn writable_index(&self) -> Result<Arc<StoreIndex>> {
         let index = self.index()?;
         // While the disk is full, keep the index open for reads.
-        if index.is_writable() || self.check_free_space(0).is_err() {
+        if index.is_writable() || self.check_fits_on_disk(0).is_err() {
             return Ok(index);
         }
         drop(index);

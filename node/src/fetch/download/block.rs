@@ -125,7 +125,8 @@ impl SharedBlockStorage {
                 fits_twice
             });
         }
-        Ok(self.store.nar(&spec.key.nar)?.is_some() || (fits_twice && self.store.admits(len)?))
+        Ok(self.store.nar(&spec.key.nar)?.is_some()
+            || (fits_twice && self.store.fits_after_eviction(len)?))
     }
 
     pub(super) fn spool_for(&self, spec: &DownloadSpec) -> Arc<Spool> {

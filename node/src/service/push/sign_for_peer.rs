@@ -236,7 +236,7 @@ fn import_nar(
         let why = "its NAR is larger than the node with the key takes";
         return Err(refused(why));
     }
-    local.store.check_fits(info.nar_size)?;
+    local.store.check_fits_under_cap(info.nar_size)?;
     let (parts, body) = BodyReader::channel();
     let pull = NarPullRequest {
         cache,
