@@ -94,5 +94,6 @@ fn a_failed_input_is_named_with_its_cause() {
     user_who_builds(&node)
         .run(&["push", "main", &app, "--build-closure"])
         .fails()
+        .prints("-tool.drv")
         .prints("exit code 3");
 }
