@@ -175,7 +175,8 @@ impl MemberRightsReply {
     }
 }
 
-/// For a change that no other member has received. `effect` is what happens on them meanwhile.
+/// Warns that no other member has received a change. `effect` is a clause that says how the others behave until they
+/// do, such as "its earlier rights apply for them".
 pub(crate) fn unheard(effect: &str) -> Caveat {
     unheard_until(effect, "one of them meets this node")
 }

@@ -89,8 +89,7 @@ pub(crate) fn create_cache(
     })
 }
 
-/// The caveats of a change to a cache that was just made. If it `is_for_all` members, `effect` is what happens on them
-/// until they learn of it.
+/// Warns, with [`unheard`] and its `effect`, if a change to a cache is meant for all members and has reached none.
 pub(crate) async fn change_caveats(
     services: &Services,
     is_for_all: bool,
