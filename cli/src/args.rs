@@ -90,8 +90,8 @@ pub(crate) enum CliCommand {
     Install(InstallArgs),
     /// Undo `install` (run with sudo)
     ///
-    /// Takes the lines out of the system's nix.conf, leaves the cluster and stops the service. Removes
-    /// /usr/local/bin/attic-node too.
+    /// Takes the lines out of the system's nix.conf, leaves the cluster and stops the service. The
+    /// program stays.
     Uninstall(UninstallArgs),
     /// Find out why Nix does not use the cache, or who keeps a path
     ///
@@ -132,11 +132,11 @@ pub(crate) enum CliCommand {
     /// Have one CI job push all that it builds (run with sudo)
     #[command(subcommand)]
     Ci(CiCommand),
-    /// Push new paths of the local Nix store as they become valid
+    /// Push new packages of the local Nix store as they become valid
     ///
     /// Runs until a signal stops it. Derivations and sources are skipped. Failed pushes are retried
     /// with backoff for a week. Paths added while this command is not running are not pushed. To
-    /// push every build of a machine, use `install --push`.
+    /// push the packages that a machine builds, use `install --push`.
     WatchStore(WatchStoreArgs),
     /// Queue newly built paths (Nix's post-build-hook)
     ///
@@ -145,7 +145,7 @@ pub(crate) enum CliCommand {
     /// because Nix would otherwise stop building; errors go to stderr.
     #[command(hide = true)]
     Hook(PostBuildHookArgs),
-    /// Push every build from a post-build-hook, like `install --push`
+    /// Push built packages from a post-build-hook, like `install --push`
     #[command(subcommand)]
     Queue(QueueCommand),
     /// Import caches and paths from attic or a file-based binary cache

@@ -11,7 +11,7 @@ pub(crate) enum ShareCommand {
     ///
     /// Members can then find out which programs are installed here.
     On {
-        /// Also sign and offer all that any user builds here; members then trust these users
+        /// Also sign and offer the packages that any user builds here; members then trust these users
         #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true", require_equals = true)]
         builds: Option<bool>,
 
@@ -41,8 +41,8 @@ pub(crate) struct ShareConsentArgs {
     /// Offer this machine's Nix store to the cluster [default: ask once, on a terminal]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true", require_equals = true)]
     pub(crate) share_store: Option<bool>,
-    /// Also sign and offer all that any user builds here; implies --share-store [default: ask once,
-    /// on a terminal]
+    /// Also sign and offer the packages that any user builds here; implies --share-store [default:
+    /// ask once, on a terminal]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true", require_equals = true)]
     pub(crate) share_builds: Option<bool>,
     /// Change nothing; with --share-store, list the paths that would be offered
