@@ -392,6 +392,13 @@ pub(crate) fn describe(problem: &Problem) -> Vec<String> {
     lines
 }
 
+/// Removes the problems that are of no use to a person at this machine. A pipe gets them all.
+pub(crate) fn trim_for_terminal(ui: &Ui, problems: &mut Vec<Problem>) {
+    if ui.data_screen().is_some() {
+        problems.retain(|problem| !problem.for_administrator);
+    }
+}
+
 /// Warns if the node's clock, in Unix seconds, differs from this machine's by two minutes or more.
 pub(crate) fn clock(node_now: u64) -> Option<Problem> {
     let ahead = node_now.cast_signed().saturating_sub_unsigned(unix_now());

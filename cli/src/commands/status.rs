@@ -5,6 +5,7 @@ use tokio::time::sleep;
 use self::snapshot::{StatusSnapshot, WATCH_INTERVAL};
 use crate::args::StatusArgs;
 use crate::context::Context;
+use crate::doctor::trim_for_terminal;
 use crate::exit::{CliError, Result};
 use crate::signals::StopSignals;
 
@@ -32,10 +33,11 @@ async fn print_snapshot(
 ) -> Result<Option<StatusSnapshot>> {
     let ui = &context.ui;
     match taken {
-        Ok(snapshot) => {
+        Ok(mut snapshot) => {
             if args.json {
                 ui.json(&snapshot)?;
             } else if let Some(screen) = ui.data_screen() {
+                trim_for_terminal(ui, &mut snapshot.status.problems);
                 ui.lines(summary::summarize(ui, &snapshot).fit(screen))?;
             } else {
                 plain::print(ui, &snapshot)?;
@@ -51,6 +53,7 @@ async fn print_snapshot(
             if args.json {
                 ui.json(&about)?;
             } else if let Some(screen) = ui.data_screen() {
+                trim_for_terminal(ui, &mut about.problems);
                 ui.lines(summary::summarize_health(&about.problems, about.in_cluster).fit(screen))?;
             } else {
                 plain::print_health(ui, &about.problems, about.in_cluster)?;

@@ -11,8 +11,8 @@ use crate::doctor::path::{PathDiagnoser, RequestedPath};
 use crate::doctor::settings::check_keys_current;
 use crate::doctor::{
     build_once, check_negative_ttl, check_netrc_readable, check_tenant_keys, describe, examine,
-    hidden_cache_notices, is_callers_cache, is_tenant, prove, unreachable, unused,
-    unused_private_caches,
+    hidden_cache_notices, is_callers_cache, is_tenant, prove, trim_for_terminal, unreachable,
+    unused, unused_private_caches,
 };
 use crate::exit::{CliError, Result};
 use crate::machine::caches::{NodeCaches, in_use};
@@ -202,6 +202,7 @@ impl DoctorReport {
             ui.lines(describe(&notice))?;
         }
         let mut problems = self.problems.clone();
+        trim_for_terminal(ui, &mut problems);
         ui.shell().adapt_problems(&mut problems);
         ui.lines(problems.iter().flat_map(describe))
     }

@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::api::defaults::is_default;
 use crate::api::own_builds::UnreplicatedBuilds;
 
 /// Something that is wrong now.
@@ -14,6 +15,9 @@ pub struct Problem {
     pub detail: String,
     /// The next step, with commands in backticks.
     pub remedy: String,
+    /// Whether it concerns only an administrator, which this node is not. A terminal leaves it out.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub for_administrator: bool,
     /// Known only in the process that has found the problem.
     #[serde(skip)]
     pub kind: ProblemKind,
@@ -62,6 +66,7 @@ impl Severity {
             title: title.into(),
             detail: detail.into(),
             remedy: hint.into(),
+            for_administrator: false,
             kind: ProblemKind::Other,
         }
     }

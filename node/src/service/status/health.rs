@@ -170,7 +170,8 @@ fn check_lapsing(cluster: &ClusterStatus) -> Option<Problem> {
 }
 
 fn check_single_admin(cluster: &ClusterStatus, peers: &[PeerView]) -> Option<Problem> {
-    let (admin, hint) = match peers.iter().find(|peer| peer.admin && !peer.pending) {
+    let other_admin = peers.iter().find(|peer| peer.admin && !peer.pending);
+    let (admin, hint) = match other_admin {
         Some(peer) => (
             peer.name.clone().unwrap_or_else(|| peer.node.to_string()),
             "On the administrator, run `sudo attic-node cluster backup FILE`, or `sudo attic-node admin add NODE`.",
@@ -181,7 +182,10 @@ fn check_single_admin(cluster: &ClusterStatus, peers: &[PeerView]) -> Option<Pro
         ),
     };
     let title = "The cluster has one administrator and no backup";
-    (cluster.admins == 1 && !cluster.has_backup).then(|| Notice.of(title, admin, hint))
+    (cluster.admins == 1 && !cluster.has_backup).then(|| Problem {
+        for_administrator: other_admin.is_some(),
+        ..Notice.of(title, admin, hint)
+    })
 }
 
 fn check_announcing(cluster: &ClusterStatus) -> Option<Problem> {

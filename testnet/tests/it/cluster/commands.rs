@@ -331,6 +331,21 @@ fn on_a_terminal_status_fits_and_counts_this_node_as_connected() {
 }
 
 #[test]
+fn on_a_terminal_only_the_administrator_is_reminded_of_the_backup() {
+    let founder = office();
+    let desk = member(&founder, "desk");
+    until("the reminder to reach a pipe", || {
+        desk.run_ok(&["status"]).stdout.contains("no backup: hub")
+    });
+    for subcommand in ["status", "doctor"] {
+        let shown = |node: &TestNode| run_on_terminal(&node.cli().command(&[subcommand]));
+        shown(&founder).prints("no backup");
+        let on_desk = shown(&desk).prints("✅");
+        assert!(!on_desk.stdout.contains("backup"), "{on_desk}");
+    }
+}
+
+#[test]
 fn messages_call_members_by_name() {
     let founder = office();
     let desk = member(&founder, "desk");
