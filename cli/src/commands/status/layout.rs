@@ -1,6 +1,6 @@
 //! Shortens the output of `status` to fit the terminal, so that its headline stays in view. Does no I/O.
 
-use attic_node_core::api::inspect::Problem;
+use attic_node_core::api::inspect::{Problem, Severity};
 
 use crate::doctor::describe;
 use crate::ui::terminal_size::TerminalSize;
@@ -18,7 +18,10 @@ pub(super) type StatusField = (&'static str, String);
 impl StatusScreen<'_> {
     /// Returns the lines to print. Leaves one row each for the command and the next prompt.
     pub(super) fn fit(&self, screen: TerminalSize) -> Vec<String> {
-        let rows = screen.rows.saturating_sub(2).max(1);
+        let mut rows = screen.rows.saturating_sub(2).max(1);
+        if self.problems.iter().all(is_notice) {
+            rows = rows.min(HEALTHY_ROWS);
+        }
         let mut lines = screen.wrap("", &self.headline);
         let mut full = lines.clone();
         for problem in self.problems {
@@ -28,7 +31,7 @@ impl StatusScreen<'_> {
         if full.len() <= rows {
             return full;
         }
-        let footer = screen.wrap("", "Shortened to fit the screen; add `| less` to see all.");
+        let footer = screen.wrap("", "Shortened; add `| less` to see all.");
         let free_rows = rows.saturating_sub(footer.len());
         lines.extend(self.problems_within(screen, free_rows.saturating_sub(lines.len())));
         for field in self.field_lines(screen, CLIPPED_ROWS) {
@@ -42,12 +45,14 @@ impl StatusScreen<'_> {
         lines
     }
 
-    /// Fits the problems into `rows`, by cutting them to one line each, the least severe first, but never the worst.
+    /// Fits the problems into `rows`, by cutting them to one line each: all notices, and then the least severe of the
+    /// others, but never the worst.
     fn problems_within(&self, screen: TerminalSize, rows: usize) -> Vec<String> {
         let lines = |problem: &Problem| problem_lines(screen, problem, CLIPPED_ROWS);
         let mut blocks: Vec<_> = self.problems.iter().map(lines).collect();
-        for at in (1..blocks.len()).rev() {
-            if blocks.iter().map(Vec::len).sum::<usize>() + FIELD_ROWS > rows {
+        for (at, problem) in self.problems.iter().enumerate().rev() {
+            let is_crowded = blocks.iter().map(Vec::len).sum::<usize>() + FIELD_ROWS > rows;
+            if is_notice(problem) || (at > 0 && is_crowded) {
                 blocks[at] = screen.clip(blocks[at].clone(), 1);
             }
         }
@@ -56,16 +61,24 @@ impl StatusScreen<'_> {
 
     /// The lines of each field. The first field begins with a blank line.
     fn field_lines(&self, screen: TerminalSize, rows_max: usize) -> Vec<Vec<String>> {
+        let labels = self.fields.iter().map(|(label, _)| label.len());
+        let indent = labels.max().unwrap_or(0) + 2;
         let mut fields: Vec<_> = self
             .fields
             .iter()
-            .map(|(label, text)| screen.clip(screen.wrap(&format!("{label:17}"), text), rows_max))
+            .map(|(label, text)| {
+                screen.clip(screen.wrap(&format!("{label:indent$}"), text), rows_max)
+            })
             .collect();
         if let Some(first) = fields.first_mut() {
             first.insert(0, String::new());
         }
         fields
     }
+}
+
+fn is_notice(problem: &Problem) -> bool {
+    problem.severity == Severity::Notice
 }
 
 /// Wraps a problem: its mark and finding, cut to `rows_max` rows, and below them the hint, which is never cut.
@@ -79,6 +92,8 @@ fn problem_lines(screen: TerminalSize, problem: &Problem, rows_max: usize) -> Ve
     lines
 }
 
+/// The most rows for a node without errors and warnings, whose status should be read at a glance.
+const HEALTHY_ROWS: usize = 12;
 /// The rows that one text may take, if the full output does not fit.
 const CLIPPED_ROWS: usize = 2;
 /// The rows of fields that take precedence over the hints of lesser problems.
@@ -86,10 +101,28 @@ const FIELD_ROWS: usize = 4;
 
 #[cfg(test)]
 mod tests {
-    use attic_node_core::api::inspect::Severity::Warning;
+    use attic_node_core::api::inspect::Severity::{Notice, Warning};
 
     use super::*;
     use crate::ui::terminal_size::width;
+
+    #[test]
+    fn a_healthy_node_takes_twelve_lines_at_most_and_notices_yield_to_fields() {
+        let hint = "That is fine. ".repeat(8);
+        let summary = StatusScreen {
+            headline: "healthy".to_owned(),
+            problems: &[Notice.of("One member is away", "desk", hint)],
+            fields: vec![("Disk", "1 GiB".to_owned()); 8],
+        };
+        let lines = summary.fit(TerminalSize {
+            columns: 80,
+            rows: 50,
+        });
+        assert_eq!(lines.len(), 12, "{lines:#?}");
+        assert!(lines[1].contains("One member is away: desk"));
+        assert_eq!(lines.concat().matches("Disk  1 GiB").count(), 8);
+        assert!(lines[11].starts_with("Shortened"));
+    }
 
     #[test]
     fn headline_and_first_hint_stay_in_view_however_much_is_wrong() {

@@ -30,9 +30,9 @@ pub(super) fn summarize<'a>(ui: &Ui, snapshot: &'a StatusSnapshot) -> StatusScre
     if let Some(cluster) = &status.cluster {
         fields.extend(cluster_fields(ui, cluster, now));
     }
+    fields.extend(sharing_fields(ui, snapshot));
     fields.push(("Disk", disk_line(&status.store)));
     fields.extend(source_fields(status, now));
-    fields.extend(sharing_fields(ui, snapshot));
     if snapshot.has_paths_to_collect() {
         fields.push(("Next collection", snapshot.collection_line()));
     }
