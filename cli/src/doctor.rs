@@ -392,6 +392,16 @@ pub(crate) fn describe(problem: &Problem) -> Vec<String> {
     lines
 }
 
+/// The next step for a node that is in no cluster.
+pub(crate) fn no_cluster_hint(ui: &Ui) -> String {
+    // `install` also joins, but does not apply to a service that our NixOS or nix-darwin module has set up.
+    let is_installed = ui.shell().location == NodeLocation::Service && !service::is_from_module();
+    let join = if is_installed { "install" } else { "join" };
+    ui.advice(&format!(
+        "Join one with `attic-node {join} TICKET`, or start one with `attic-node invite`."
+    ))
+}
+
 /// Removes the problems that are of no use to a person at this machine. A pipe gets them all.
 pub(crate) fn trim_for_terminal(ui: &Ui, problems: &mut Vec<Problem>) {
     if ui.data_screen().is_some() {

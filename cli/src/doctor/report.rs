@@ -1,7 +1,7 @@
 //! Runs the checks of `doctor`, and collects and prints their results. `install` ends with the same report.
 
 use attic_node_core::api::CacheView;
-use attic_node_core::api::command_hints::{NodeLocation, ShellContext};
+use attic_node_core::api::command_hints::ShellContext;
 use attic_node_core::api::inspect::{Problem, ProblemKind, Severity};
 use attic_store::cache_name::CacheName;
 use serde::Serialize;
@@ -11,12 +11,12 @@ use crate::doctor::path::{PathDiagnoser, RequestedPath};
 use crate::doctor::settings::check_keys_current;
 use crate::doctor::{
     build_once, check_negative_ttl, check_netrc_readable, check_tenant_keys, describe, examine,
-    hidden_cache_notices, is_callers_cache, is_tenant, prove, trim_for_terminal, unreachable,
-    unused, unused_private_caches,
+    hidden_cache_notices, is_callers_cache, is_tenant, no_cluster_hint, prove, trim_for_terminal,
+    unreachable, unused, unused_private_caches,
 };
 use crate::exit::{CliError, Result};
+use crate::machine::build_hook;
 use crate::machine::caches::{NodeCaches, in_use};
-use crate::machine::{build_hook, service};
 use crate::nix::settings::NixSettings;
 use crate::ui::Ui;
 
@@ -191,14 +191,7 @@ impl DoctorReport {
         ui.lines(self.passed.iter().map(|line| format!("✅ {line}")))?;
         // This notice comes first, since joining a cluster changes the caches that the problems below are about.
         if self.in_cluster == Some(false) && !self.is_for_tenant {
-            // `install` also joins, but does not apply to a service that our NixOS or nix-darwin module has set up.
-            let is_installed =
-                ui.shell().location == NodeLocation::Service && !service::is_from_module();
-            let join = if is_installed { "install" } else { "join" };
-            let hint = ui.advice(&format!(
-                "Join one with `attic-node {join} TICKET`, or start one with `attic-node invite`."
-            ));
-            let notice = Severity::Notice.of("The node is in no cluster", "", hint);
+            let notice = Severity::Notice.of("The node is in no cluster", "", no_cluster_hint(ui));
             ui.lines(describe(&notice))?;
         }
         let mut problems = self.problems.clone();

@@ -7,6 +7,7 @@ use attic_node_core::api::{ClusterStatus, NodeStatus};
 use super::layout::{StatusField, StatusScreen};
 use super::plain::{backlog_line, copies_line, healthy_line, upstream_line};
 use super::snapshot::StatusSnapshot;
+use crate::doctor::no_cluster_hint;
 use crate::format::{count, date, elapsed, suffix};
 use crate::show;
 use crate::show::cluster::{connected_text, count_connected};
@@ -19,6 +20,9 @@ pub(super) fn summarize<'a>(ui: &Ui, snapshot: &'a StatusSnapshot) -> StatusScre
     let now = status.now;
     let mut summary = summarize_health(&status.problems, Some(status.cluster.is_some()));
     let fields = &mut summary.fields;
+    if status.cluster.is_none() {
+        fields.push(("Cluster", format!("none. {}", no_cluster_hint(ui))));
+    }
     if let Some(builds) = &status.own_builds {
         fields.push(("Own builds", show::own_builds::line(builds)));
     }
@@ -46,6 +50,8 @@ pub(super) fn summarize_health(problems: &[Problem], in_cluster: Option<bool>) -
         severities.filter(|found| *found == severity).count() as u64
     };
     let headline = match (number(Severity::Error), number(Severity::Warning)) {
+        // A join may have failed, so this must not look like success.
+        (0, 0) if in_cluster == Some(false) => "ℹ️ This node runs, but is in no cluster".to_owned(),
         (0, 0) => healthy_line(in_cluster),
         (0, warnings) => format!("⚠️ This node has {}", count(warnings, "warning")),
         (errors, 0) => format!("❌ This node has {}", count(errors, "error")),

@@ -346,6 +346,15 @@ fn on_a_terminal_only_the_administrator_is_reminded_of_the_backup() {
 }
 
 #[test]
+fn on_a_terminal_status_outside_a_cluster_shows_no_success_but_how_to_join() {
+    let node = named("desk");
+    let shown = run_on_terminal(&node.cli().command(&["status"]))
+        .succeeds()
+        .prints("none. Join one with");
+    assert!(!shown.stdout.contains('✅'), "{shown}");
+}
+
+#[test]
 fn messages_call_members_by_name() {
     let founder = office();
     let desk = member(&founder, "desk");
