@@ -18,6 +18,7 @@ use crate::exit::{CliError, SERVICE_NAME};
 use crate::format::{chain, span};
 use crate::machine::caches::{in_use, store_dir, substituter, url_in_use};
 use crate::machine::conf::sudo_user;
+use crate::machine::new_caches::NewCachePolicy;
 use crate::machine::{netrc_file, service};
 use crate::nix::program::NixRunError;
 use crate::nix::settings::NixSettings;
@@ -217,7 +218,7 @@ pub(crate) async fn check_trusted_keys(client: &Client) -> Vec<Problem> {
     if !is_used && !overrides::is_url_overridden(is_of_node) {
         return Vec::new();
     }
-    let Ok(about) = client.about().await else {
+    let Ok(mut about) = client.about().await else {
         return Vec::new();
     };
     if !is_used {
@@ -233,6 +234,10 @@ pub(crate) async fn check_trusted_keys(client: &Client) -> Vec<Problem> {
     };
     let used = in_use(&settings, client.endpoint(), &about);
     let mut problems: Vec<_> = used.into_iter().filter_map(check).collect();
+    // The operator's choice needs no reminder. `doctor` still names such a cache, since it may explain a build.
+    about
+        .caches
+        .retain(|cache| !NewCachePolicy::is_declined(&cache.view.name));
     problems.extend(unused(client, &about, &settings));
     problems
 }

@@ -44,7 +44,16 @@ impl TeamCacheUse {
 impl NewCachePolicy {
     /// The operator's answer; `None` if the option was never given.
     pub(crate) fn saved_answer() -> Option<bool> {
-        Self::parse(&fs::read_to_string(FILE).ok()?)?.is_agreed
+        Self::saved()?.is_agreed
+    }
+
+    /// Whether the operator has turned this cache down with `unuse --system`.
+    pub(crate) fn is_declined(name: &CacheName) -> bool {
+        Self::saved().is_some_and(|policy| policy.team.get(name) == Some(&TeamCacheUse::Declined))
+    }
+
+    fn saved() -> Option<Self> {
+        Self::parse(&fs::read_to_string(FILE).ok()?)
     }
 
     pub(super) fn parse(text: &str) -> Option<Self> {

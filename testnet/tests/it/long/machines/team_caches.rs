@@ -55,6 +55,18 @@ fn machines_use_a_team_cache_until_its_mark_is_lifted_and_their_own_choices_stay
 }
 
 #[test]
+fn status_does_not_recommend_a_cache_after_unuse() {
+    let mut lab = MachineLab::new();
+    let machine = lab.machine();
+    machine.root_ok("attic-node install; attic-node cluster init");
+    create(&machine, "extra", "--public");
+    let is_recommended = || printed(machine.user("attic-node status")).contains("\"extra\"");
+    until("the recommendation", is_recommended);
+    machine.root_ok("attic-node unuse extra --system");
+    assert!(!is_recommended());
+}
+
+#[test]
 fn a_module_that_follows_main_gets_the_team_caches_and_one_that_names_another_cache_does_not() {
     let mut lab = MachineLab::new();
     let machine = lab.machine();
