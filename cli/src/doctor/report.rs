@@ -188,7 +188,13 @@ impl DoctorReport {
     }
 
     pub(crate) fn print(&self, ui: &Ui) -> Result<()> {
-        ui.lines(self.passed.iter().map(|line| format!("✅ {line}")))?;
+        let is_on_screen = ui.data_screen().is_some();
+        for line in &self.passed {
+            // A line about "it" is no check that has passed, but a fact about the path that the line above names.
+            let is_fact = line.starts_with("It ") || line.starts_with("Its ");
+            let mark = if is_fact && is_on_screen { "  " } else { "✅" };
+            ui.data(format_args!("{mark} {line}"))?;
+        }
         // This notice comes first, since joining a cluster changes the caches that the problems below are about.
         if self.in_cluster == Some(false) && !self.is_for_tenant {
             let notice = Severity::Notice.of("The node is in no cluster", "", no_cluster_hint(ui));

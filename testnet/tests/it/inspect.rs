@@ -118,6 +118,16 @@ fn rm_asks_only_on_a_terminal_and_doctor_then_says_that_it_was_removed() {
 }
 
 #[test]
+fn on_a_terminal_doctor_puts_no_check_mark_on_a_reference_count() {
+    let node = TestNode::start();
+    let (_, app) = library_and_app("unmarked");
+    node.push(&[&app]).succeeds();
+    let doctor = ["doctor", "--dry-run", &app];
+    on_terminal(&node, &doctor).prints("\n   Its reference count is 0");
+    node.run(&doctor).prints("✅ Its reference count is 0");
+}
+
+#[test]
 fn doctor_says_what_it_waits_for_without_a_terminal() {
     let node = TestNode::start();
     node.freeze();
