@@ -9,8 +9,8 @@ use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::date;
 use crate::input::ticket;
-use crate::show::cluster::{no_key_suffix, warn_of_unaware};
-use crate::ui::inline;
+use crate::show::cluster::{no_key_suffix, patterns_text, warn_of_unaware};
+use crate::ui::{Ui, inline};
 
 pub(super) async fn run(context: &Context, subcommand: TicketCommand) -> Result<()> {
     let client = context.client()?;
@@ -33,16 +33,23 @@ async fn list(context: &Context, client: &Client, json: bool) -> Result<()> {
     let head = [
         "ID", "ADMITS", "ROLE", "READS", "WRITES", "EXPIRES", "FOR", "USED BY",
     ];
-    context.ui.table(head, 0..0, tickets.iter().map(row))
+    let rows = tickets.iter().map(|ticket| row(&context.ui, ticket));
+    context.ui.table(head, 0..0, rows)
 }
 
-fn row(ticket: &TicketView) -> [String; 8] {
+fn row(ui: &Ui, ticket: &TicketView) -> [String; 8] {
     let patterns = |all: &[String]| {
         if all.is_empty() {
             "-".to_owned()
         } else {
             all.join(" ")
         }
+    };
+    // A script gets the patterns as `--read` takes them.
+    let reads = if ui.data_screen().is_some() {
+        patterns_text(&ticket.read)
+    } else {
+        patterns(&ticket.read)
     };
     let admits = match ticket.uses_left {
         _ if ticket.withdrawn => "nobody: withdrawn".to_owned(),
@@ -54,7 +61,7 @@ fn row(ticket: &TicketView) -> [String; 8] {
         ticket.id.to_string(),
         admits,
         ticket.role.to_string(),
-        patterns(&ticket.read),
+        reads,
         patterns(&ticket.write) + no_key_suffix(ticket.no_key),
         date(ticket.expires),
         ticket

@@ -355,6 +355,15 @@ fn on_a_terminal_status_outside_a_cluster_shows_no_success_but_how_to_join() {
 }
 
 #[test]
+fn on_a_terminal_ticket_list_names_the_public_caches_in_words() {
+    let founder = office();
+    founder.run_ok(&["invite"]);
+    let list = ["ticket", "list"];
+    run_on_terminal(&founder.cli().command(&list)).prints("  public caches  ");
+    founder.run_ok(&list).prints("  -public  ");
+}
+
+#[test]
 fn messages_call_members_by_name() {
     let founder = office();
     let desk = member(&founder, "desk");
