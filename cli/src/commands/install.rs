@@ -145,6 +145,12 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
 
     // Errors of applying, pushing and sharing are returned only now, so that none keeps the others from being done.
     let shared = sharing::set(&service, share).await;
+    match &shared {
+        // A terminal gets the state in the summary.
+        Ok(Some(status)) if ui.is_terminal() => sharing::hint_at_builds(ui, status),
+        Ok(Some(status)) => sharing::report_state(ui, status),
+        Ok(None) | Err(_) => {}
+    }
     applied?;
     if builds_once {
         or_warn(ui, build_once::confirm(changes))?;
@@ -175,11 +181,18 @@ pub(super) async fn run(context: &Context, args: &InstallArgs) -> Result<()> {
         let mut report = DoctorReport::check_caches(ui.shell(), &client, None, false).await;
         report.check_publishing(&client).await;
         drop(waiting);
-        report.print(ui)?;
+        // If all works, the summary stands for the checks that have passed, and `status` has the notices.
+        if ui.is_terminal() && ui.data_screen().is_some() && report.to_result().is_ok() {
+            report.print_faults(ui)?;
+        } else {
+            report.print(ui)?;
+        }
         report.to_result()?;
     }
-    if ui.is_terminal() {
-        summary::print(&service, &desired).await?;
+    if ui.is_terminal()
+        && let Some(screen) = ui.message_screen()
+    {
+        summary::print(&service, &desired, screen).await?;
     }
     Ok(())
 }
@@ -464,7 +477,7 @@ async fn join_with(
         return Ok(false);
     };
     let cluster = ticket_cluster(&ticket).map_err(CliError::Ticket)?;
-    if !changes.step(format_args!("join cluster {cluster}")) {
+    if !changes.minor_step(format_args!("join cluster {cluster}")) {
         return Ok(false);
     }
     let request = JoinRequest {

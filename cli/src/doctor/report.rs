@@ -202,8 +202,14 @@ impl DoctorReport {
         }
         let mut problems = self.problems.clone();
         trim_for_terminal(ui, &mut problems);
-        ui.shell().adapt_problems(&mut problems);
-        ui.lines(problems.iter().flat_map(describe))
+        print_problems(ui, problems)
+    }
+
+    /// Prints only the errors and warnings.
+    pub(crate) fn print_faults(&self, ui: &Ui) -> Result<()> {
+        let mut problems = self.problems.clone();
+        problems.retain(|problem| problem.severity != Severity::Notice);
+        print_problems(ui, problems)
     }
 
     pub(crate) fn print_json(&self, ui: &Ui) -> Result<()> {
@@ -224,4 +230,9 @@ impl DoctorReport {
         };
         Err(CliError::Incomplete(reason.to_owned()))
     }
+}
+
+fn print_problems(ui: &Ui, mut problems: Vec<Problem>) -> Result<()> {
+    ui.shell().adapt_problems(&mut problems);
+    ui.lines(problems.iter().flat_map(describe))
 }

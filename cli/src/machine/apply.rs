@@ -125,7 +125,7 @@ impl StepRunner<'_> {
             }
             SetupStep::Purge { kept } => purge(changes, kept)?,
             SetupStep::SaveClusterKey => save_cluster_key(changes)?,
-            SetupStep::Run(line) => run_minor(changes, line)?,
+            SetupStep::Run(line) => run_command(changes, line)?,
             SetupStep::Restart(name) => restart_unit(changes, name)?,
             SetupStep::Unload(job) => unload(changes, job)?,
             SetupStep::ForgetNarinfos(nodes) => {
@@ -169,7 +169,7 @@ impl StepRunner<'_> {
         }
         // Reset systemd's count of starts. Past its limit, it would stop the daemon and not start it again.
         if ServiceManager::find() == Some(ServiceManager::Systemd) {
-            run_minor(changes, "systemctl reset-failed nix-daemon")?;
+            run_command(changes, "systemctl reset-failed nix-daemon")?;
         }
         run_command(changes, line)?;
         if !changes.dry_run && !daemon::await_response() {
@@ -244,7 +244,9 @@ fn change_file(
 fn edit_conf(changes: ChangeReporter, edit: &ConfEdit) -> Result<()> {
     if changes.dry_run || !edit.is_of_user {
         changes.step(edit);
-        changes.ui.notes(edit.lines());
+        if changes.shows_details() {
+            changes.ui.notes(edit.lines());
+        }
     }
     if changes.dry_run {
         return Ok(());
@@ -312,20 +314,9 @@ fn purge(changes: ChangeReporter, kept: &[PathBuf]) -> Result<()> {
 }
 
 fn run_command(changes: ChangeReporter, line: &str) -> Result<()> {
-    if changes.step(format_args!("run {line}")) {
-        execute(line)?;
+    if !changes.minor_step(format_args!("run {line}")) {
+        return Ok(());
     }
-    Ok(())
-}
-
-fn run_minor(changes: ChangeReporter, line: &str) -> Result<()> {
-    if changes.minor_step(format_args!("run {line}")) {
-        execute(line)?;
-    }
-    Ok(())
-}
-
-fn execute(line: &str) -> Result<()> {
     let mut command = command(line);
     // Standard output is for this program's results.
     let status = command
@@ -353,7 +344,7 @@ fn restart_unit(changes: ChangeReporter, name: &str) -> Result<()> {
 /// "Operation now in progress", so only the job's absence counts.
 fn unload(changes: ChangeReporter, job: &str) -> Result<()> {
     let line = format!("launchctl bootout system/{job}");
-    if !changes.step(format_args!("run {line}")) {
+    if !changes.minor_step(format_args!("run {line}")) {
         return Ok(());
     }
     let _ = output_of(&line);

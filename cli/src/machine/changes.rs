@@ -39,11 +39,15 @@ impl ChangeReporter<'_> {
     }
 
     /// Like [`ChangeReporter::step`], for the many small steps that a log records and a terminal leaves out.
-    pub(super) fn minor_step(self, step: impl Display) -> bool {
-        if self.ui.is_terminal() && !self.dry_run {
+    pub(crate) fn minor_step(self, step: impl Display) -> bool {
+        if !self.shows_details() {
             return true;
         }
         self.step(step)
+    }
+
+    pub(super) fn shows_details(self) -> bool {
+        self.dry_run || !self.ui.is_terminal()
     }
 }
 

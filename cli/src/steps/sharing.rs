@@ -25,7 +25,10 @@ pub(crate) async fn ask_and_set(context: &Context, mut args: ShareConsentArgs) -
         let ui = context.ui.clone();
         args = spawn_blocking(move || ask(&ui, args, &offer)).await?;
     }
-    set(context, args).await
+    if let Some(status) = set(context, args).await? {
+        report_state(&context.ui, &status);
+    }
+    Ok(())
 }
 
 /// Whether local builds are offered, or will be after a pause.
@@ -50,16 +53,20 @@ pub(crate) fn ask(
     args
 }
 
-/// Applies the options that were given, without asking.
-pub(crate) async fn set(context: &Context, args: ShareConsentArgs) -> Result<()> {
+/// Applies the options that were given, without asking. Returns the new state if they say whether to share the store.
+pub(crate) async fn set(
+    context: &Context,
+    args: ShareConsentArgs,
+) -> Result<Option<SharingStatus>> {
     if let Some(builds) = args.share_builds {
         let change = ShareChange::Builds(builds);
         context.client()?.change_sharing(change).await?;
     }
-    match args.should_share_store() {
-        Some(share) => apply_change(context, ShareChange::Share(share)).await,
-        None => Ok(()),
-    }
+    let Some(share) = args.should_share_store() else {
+        return Ok(None);
+    };
+    let change = ShareChange::Share(share);
+    Ok(Some(context.client()?.change_sharing(change).await?))
 }
 
 /// Lists the paths that these options would share, for a dry run. It needs no running node.
@@ -89,14 +96,19 @@ pub(crate) async fn apply_change(context: &Context, change: ShareChange) -> Resu
     let ui = &context.ui;
     let is_resuming = matches!(change, ShareChange::Resume);
     let status = context.client()?.change_sharing(change).await?;
-    ui.note(format_args!("The Nix store is {}", state_text(&status)));
-    if status.offer.pause.is_some() {
-        ui.note("Members turn to this machine only if no other can help.");
-    } else if is_resuming {
+    report_state(ui, &status);
+    if is_resuming && status.offer.pause.is_none() {
         ui.note("Members no longer spare this machine.");
     }
-    hint_at_builds(ui, &status);
     Ok(())
+}
+
+pub(crate) fn report_state(ui: &Ui, status: &SharingStatus) {
+    ui.note(format_args!("The Nix store is {}", state_text(status)));
+    if status.offer.pause.is_some() {
+        ui.note("Members turn to this machine only if no other can help.");
+    }
+    hint_at_builds(ui, status);
 }
 
 /// Says if local builds are left out. That needs no hint if the machine pushes its builds to a cache anyway.

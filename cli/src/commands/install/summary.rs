@@ -5,35 +5,40 @@ use attic_node_core::api::inspect::ReadableCache;
 use attic_node_core::api::sharing::{ShareState, StoreOfferStatus};
 
 use crate::context::Context;
+use crate::doctor::no_cluster_hint;
 use crate::exit::Result;
 use crate::format::{bytes, span};
 use crate::machine::build_hook;
 use crate::machine::new_caches::NewCachePolicy;
 use crate::machine::setup::MachineSetup;
 use crate::steps::pushing;
+use crate::ui::terminal_size::TerminalSize;
 
-/// Prints one line for each feature. `service` is the context of the installed node, and `setup` has Nix's settings.
-pub(super) async fn print(service: &Context, setup: &MachineSetup) -> Result<()> {
+/// Prints the features and the next step. `service` is the installed node's context, and `setup` has Nix's settings.
+pub(super) async fn print(
+    service: &Context,
+    setup: &MachineSetup,
+    screen: TerminalSize,
+) -> Result<()> {
     let client = service.client()?;
     let config = service.config()?;
-    let mut caches = client.about().await?.caches;
+    let about = client.about().await?;
+    let mut caches = about.caches;
     caches.retain(|cache| !setup.urls(&cache.view.name).is_empty());
     let mut lines: Vec<String> = caches.iter().map(fetch_line).collect();
-    lines.push(match NewCachePolicy::saved_answer() {
-        Some(true) => "also uses the public caches that the cluster gains".to_owned(),
-        Some(false) | None => {
-            "uses no new caches by itself but team caches (--follow-new-caches)".to_owned()
-        }
-    });
-    lines.push(sharing_line(&client.sharing().await?.offer).to_owned());
     lines.push(match pushing::cache() {
-        Some(cache) => format!("pushes its builds to \"{cache}\" (--no-push ends that)"),
+        Some(cache) => format!("pushes its builds to \"{cache}\""),
         None => "pushes no builds (--push CACHE)".to_owned(),
     });
+    lines.push(sharing_line(&client.sharing().await?.offer).to_owned());
+    lines.push(match NewCachePolicy::saved_answer() {
+        Some(true) => "also uses the cluster's new public caches".to_owned(),
+        Some(false) | None => "uses no new caches but team caches".to_owned(),
+    });
     lines.push(if build_hook::is_on() {
-        "waits for a member that builds the same derivation".to_owned()
+        "waits for members' builds".to_owned()
     } else {
-        "does not wait for a member that builds the same (--build-once)".to_owned()
+        "waits for no member's build (--build-once)".to_owned()
     });
     let copies = match config.copies() {
         CopyPolicy::All => "every pushed path",
@@ -45,8 +50,14 @@ pub(super) async fn print(service: &Context, setup: &MachineSetup) -> Result<()>
         None => format!("keeps {copies}, with no size cap"),
     });
     let ui = &service.ui;
-    ui.notes(["", "This machine now"]);
-    ui.notes(lines.iter().map(|line| format!("  - {line}")));
+    let next_step = if about.in_cluster == Some(false) {
+        format!("The node is in no cluster. {}", no_cluster_hint(ui))
+    } else {
+        "Use Nix as before. `attic-node status` shows what the cache saves.".to_owned()
+    };
+    ui.note("✅ This machine now");
+    ui.notes(screen.wrap_items("  ", &lines));
+    ui.note(next_step);
     Ok(())
 }
 
@@ -65,9 +76,7 @@ fn sharing_line(offer: &StoreOfferStatus) -> &'static str {
             "has paused the sharing of its Nix store"
         }
         ShareState::On if offer.unreadable.is_some() => "cannot read its Nix store to share it",
-        ShareState::On if offer.includes_builds() => {
-            "shares its Nix store, with all that is built here"
-        }
+        ShareState::On if offer.includes_builds() => "shares its Nix store, with local builds",
         ShareState::On => "shares the packages that Nix has downloaded",
     }
 }

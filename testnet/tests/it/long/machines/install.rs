@@ -225,6 +225,33 @@ fn on_a_terminal_the_questions_come_first_and_once_and_a_summary_last() {
 }
 
 #[test]
+fn on_a_terminal_the_first_install_and_a_laptops_status_fit_in_twelve_lines() {
+    let mut lab = MachineLab::new();
+    let [server, laptop] = [lab.machine(), lab.machine()];
+    let check = |machine: &DebianContainer, arguments: &str| {
+        let shown = machine.root_ok(&format!(
+            "TERM=xterm script -qec 'stty cols 80 rows 24; attic-node {arguments}' /dev/null"
+        ));
+        // A spinner may have run on a line, and was erased before the text.
+        let visible = shown
+            .lines()
+            .filter_map(|line| line.trim_end().rsplit("\x1b[2K").next());
+        let rows = visible.map(|line| line.chars().count().div_ceil(80).max(1));
+        assert!(rows.sum::<usize>() <= 12, "{shown}");
+        shown
+    };
+    let install = "install --share-store --push main --build-once";
+    check(&server, &format!("{install} --copies all")).prints("attic-node invite");
+    server.root_ok("attic-node cache configure main --retention-period 30d");
+    let ticket = printed(server.root("attic-node invite --write main"));
+    check(&laptop, &format!("{install} --size-cap 50GiB {ticket}"))
+        .prints("Joined cluster")
+        .prints("goes to the team")
+        .prints("attic-node status");
+    check(&laptop, "status").prints("This node is healthy");
+}
+
+#[test]
 fn no_push_undoes_push_and_sends_nothing_more() {
     let mut lab = MachineLab::new();
     let machine = lab.machine();
