@@ -127,9 +127,14 @@ fn it_prints_the_lines_of_the_readme_and_leaves_nothing() {
         text.replace(|letter: char| letter.is_ascii_digit(), "")
     };
     let readme = MarkdownPage::read(&repository("README.md"));
-    let shown = without_figures(readme.blocks("console").next().unwrap());
-    for line in outcome.lines() {
-        assert!(shown.contains(&without_figures(line)), "{line}");
+    let mut blocks = readme.blocks("console");
+    let shown = blocks.find(|block| block.contains("SIGKILL")).unwrap();
+    let printed = without_figures(&outcome.stdout);
+    for line in shown.lines() {
+        assert!(
+            printed.contains(&without_figures(line)),
+            "{line}\n{outcome}"
+        );
     }
 }
 

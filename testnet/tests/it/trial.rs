@@ -1,4 +1,4 @@
-//! Runs the README's two nodes on one machine, and tests how a node chooses its ports.
+//! Runs the tutorial's two nodes on one machine, and tests how a node chooses its ports.
 
 use std::fs;
 use std::net::TcpListener;
@@ -28,7 +28,7 @@ fn port_for_members(node: &TestNode) -> u16 {
 }
 
 #[test]
-fn the_readmes_commands_fetch_through_a_second_node() {
+fn the_tutorials_commands_fetch_through_a_second_node() {
     let machine = machine();
     let dir = temp_dir();
     let folder = dir_of_nobody(dir.path(), "debug");
@@ -41,7 +41,7 @@ fn the_readmes_commands_fetch_through_a_second_node() {
         shell.args(["sh", "-ec", commands]).current_dir(&folder);
         shell
     };
-    let block = example("../README.md", "Two nodes by hand");
+    let block = example("tutorial.md", "Two nodes by hand");
     let [up, invite, join, rest] = block.splitn(4, '\n').collect::<Vec<_>>()[..] else {
         panic!("{block}");
     };

@@ -4,11 +4,11 @@ use std::fs;
 
 use testnet::machine::DebianContainer;
 use testnet::nix::{NixClient, NixKeyPair, random_path};
-use testnet::program::until;
+use testnet::program::{ProgramOutcome, until};
 
 use super::build_once::{await_members, start_waiting};
 use super::{MachineLab, await_path, enter_ticket, fetch, printed, wait_for_output};
-use crate::docs::{example, recipe, repository};
+use crate::docs::{MarkdownPage, example, recipe, repository};
 
 #[test]
 fn an_office_downloads_and_builds_once_and_keeps_builds_for_a_time() {
@@ -32,19 +32,26 @@ fn an_office_downloads_and_builds_once_and_keeps_builds_for_a_time() {
 
     fetch(&ben, &download(&lab, &anna, &key));
 
-    let (building, waiting) = start_waiting(&anna, &ben, "once");
+    let (building, waiting) = start_waiting(&anna, &ben, "shop-2.4");
     anna.root_ok("rm /etc/hold");
     building.wait().succeeds();
-    assert_eq!(printed(waiting.wait()), "anna");
+    let waited = waiting.wait();
+    assert_logs(&waited, &readme_line("waiting").replace("2 min 15 s", "…"));
+    assert_eq!(printed(waited), "anna");
 
-    let path = printed(anna.user(&example("tutorial.md", "3. Build")));
+    let build = example("tutorial.md", "3. Build");
+    let path = printed(anna.user(&build));
     until("the build to be safely copied", || {
         printed(anna.user("attic-node status")).contains("nothing waits to be copied")
     });
     assert!(printed(server.user("attic-node ls main")).contains("greeting"));
     anna.root_ok("systemctl stop attic-node");
     await_path(&ben, &path);
+    let (write_files, _) = build.split_once("nix-build").unwrap();
+    ben.user(write_files).succeeds();
     let fetched = ben.user(&example("tutorial.md", "4. Fetch"));
+    let copying = readme_line("copying").replace("libcart-1.2", "greeting");
+    assert_logs(&fetched, &copying);
     wait_for_output(fetched.succeeds(), "Hello from the cache");
 
     // On NixOS, `install` prints the module's options for its own.
@@ -54,6 +61,25 @@ fn an_office_downloads_and_builds_once_and_keeps_builds_for_a_time() {
     for option in module.lines().filter_map(|line| line.strip_prefix("  ")) {
         assert!(guide.contains(option), "{option}");
     }
+}
+
+/// The line of the README's first terminal that begins with `word`.
+fn readme_line(word: &str) -> String {
+    let readme = MarkdownPage::read(&repository("README.md"));
+    let terminal = readme.blocks("console").next().unwrap();
+    let line = terminal.lines().find(|line| line.starts_with(word));
+    line.expect(word).to_owned()
+}
+
+/// Checks that Nix has logged a line like `pattern`, in which one `…` stands for any text.
+#[track_caller]
+fn assert_logs(outcome: &ProgramOutcome, pattern: &str) {
+    let (start, end) = pattern.split_once('…').expect(pattern);
+    let mut lines = outcome.stderr.lines();
+    assert!(
+        lines.any(|line| line.contains(start) && line.ends_with(end)),
+        "no {pattern:?} in {outcome}"
+    );
 }
 
 /// `key` stands for that of cache.nixos.org. The deadline allows for a busy processor.
