@@ -172,9 +172,9 @@ fn the_recipe_for_an_office_is_the_same_everywhere() {
     }
     assert!(read("README.md").contains(&unwrapped(&recipe)));
 
-    // The module takes the place of `install`.
+    // The module takes the place of `install`. Its page links to the tutorial's warning.
     let nixos = read("docs/guides/nixos.md");
-    assert!(nixos.contains(trust));
+    assert!(nixos.contains("tutorial.md#2-set-the-machines-up"));
     for command in recipe.lines().filter(|line| line.starts_with("sudo")) {
         assert!(
             command.contains("install") || nixos.contains(command),
