@@ -75,6 +75,75 @@ fn every_link_leads_to_a_file_and_a_heading() {
     assert_eq!(broken, [""; 0]);
 }
 
+/// Adds all files and folders below `dir`, except those of git and of builds.
+fn add_source_files(dir: &Path, files: &mut Vec<PathBuf>) {
+    for entry in fs::read_dir(dir).unwrap() {
+        let entry = entry.unwrap();
+        let name = entry.file_name();
+        if name == ".git" || name == "target" || name == "node_modules" {
+            continue;
+        }
+        if entry.file_type().unwrap().is_dir() {
+            add_source_files(&entry.path(), files);
+        }
+        files.push(entry.path());
+    }
+}
+
+/// The files and folders of the repository that `text` names, also in drawings. A name may lack its first folders.
+fn named_files(text: &str) -> Vec<String> {
+    let is_separator = |letter: char| !letter.is_ascii_alphanumeric() && !"_-./:".contains(letter);
+    let mut names = Vec::new();
+    for word in text.replace("--", " ").split(is_separator) {
+        let name = word.trim_end_matches(['.', ':', '-']);
+        // The others are links, URLs, and files of the user's machine.
+        if name.starts_with("./") || name.starts_with("../") || name.contains("//") {
+            continue;
+        }
+        let is_in_source = SOURCE_FOLDERS.iter().any(|folder| name.starts_with(folder));
+        if is_in_source || name.ends_with(".rs") || name.ends_with(".sh") {
+            names.push(name.replace("p2p:", "p2p/src/"));
+        }
+    }
+    names
+}
+
+/// `store/` is also a folder of the data directory.
+const SOURCE_FOLDERS: [&str; 10] = [
+    ".ci/",
+    ".config/",
+    "cli/",
+    "docs/",
+    "node/",
+    "p2p/",
+    "store/fuzz",
+    "store/src",
+    "store/tests",
+    "testnet/",
+];
+
+#[test]
+fn every_named_file_of_the_repository_exists() {
+    assert_eq!(
+        named_files("A --p2p:link.rs--> B. See `cli/packaging`, dist.sh and ./build.sh."),
+        ["p2p/src/link.rs", "cli/packaging", "dist.sh"]
+    );
+    let mut files = Vec::new();
+    add_source_files(&repository(""), &mut files);
+    let mut missing = Vec::new();
+    let mut checked = 0;
+    for page in pages() {
+        for name in named_files(&fs::read_to_string(&page.file).unwrap()) {
+            if !files.iter().any(|file| file.ends_with(&name)) {
+                missing.push(format!("{}: {name}", page.file.display()));
+            }
+            checked += 1;
+        }
+    }
+    assert!(checked > 100);
+    assert_eq!(missing, [""; 0]);
+}
+
 /// The first word of a command that is neither a subcommand nor an option of it. Other words are arguments.
 fn unknown_word<'a>(mut command: &Command, line: &'a str) -> Option<&'a str> {
     let is_end = |word: &&str| ["--", "|", "&&", "||", "&", "#", ">", "2>", "<"].contains(word);
