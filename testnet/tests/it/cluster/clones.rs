@@ -15,6 +15,11 @@ fn a_clone_and_its_original_refuse_pushes_until_the_clone_has_joined_anew() {
     cluster.admit(1, &["--write", "*"]);
     cluster.wait_writable(1, "main");
     let id = cluster[1].id();
+    // A member logs its version soon after it has joined. If both copies did, the log would fork for good.
+    let log = cluster[1].data_dir().join(format!("cluster/log/{id}.log"));
+    until("the original to log its version", || {
+        String::from_utf8_lossy(&std::fs::read(&log).unwrap()).contains("attic-node/")
+    });
     cluster[1].stop();
     cluster[2].stop();
     std::fs::remove_dir_all(cluster[2].data_dir()).unwrap();
