@@ -165,7 +165,7 @@ impl NixStoreReader for LocalStore {
         // Missing paths are dropped first, since an invalid path would cost two more runs of Nix.
         let mut paths = paths.clone();
         paths.retain(|path| fs::symlink_metadata(self.location(path)).is_ok());
-        let closure = self.read_closure(&paths)?;
+        let closure = self.query(&paths, QueryExtent::Closure)?;
         Ok(closure.paths.into_iter().map(ValidPath::from).collect())
     }
 }
@@ -238,12 +238,17 @@ impl LocalStore {
         Err(NixError::NotInStore(message, None))
     }
 
-    /// Queries Nix about `paths`. Invalid paths are returned separately and do not fail the query. Blocks.
+    /// Queries Nix, or its database, about `paths`. Invalid paths are returned separately and do not fail the query. Blocks.
     pub fn query(
         &self,
         paths: &BTreeSet<StorePath>,
         extent: QueryExtent,
     ) -> Result<Closure, NixError> {
+        if extent == QueryExtent::Closure
+            && let Some(closure) = self.closure_in_database(paths)
+        {
+            return Ok(closure);
+        }
         let refusal = match self.query_valid(paths, extent) {
             Err(refusal @ (NixError::Invalid(_) | NixError::Command(..))) => refusal,
             result => return result,

@@ -21,10 +21,7 @@ impl LocalStore {
     }
 
     fn locate_system() -> Self {
-        let (settings, store_dir) =
-            concurrently(|| NixSettings::of_user().ok(), || query_store_dir(&[]));
-        let configured = settings.as_ref().and_then(|settings| settings.get("store"));
-        let url = configured.map_or_else(url_of_environment, str::to_owned);
+        let (url, store_dir) = concurrently(configured_url, || query_store_dir(&[]));
         let store = Self::at(&url, Vec::new(), |_| store_dir);
         let is_missing = matches!(&*url, "" | "auto") && !store.state_dir.exists();
         let root = is_missing.then(fallback_root).flatten();
@@ -37,6 +34,13 @@ impl LocalStore {
         Self::at(&url_of_environment(), Vec::new(), |_| {
             store_dir_of_environment()
         })
+    }
+
+    /// Whether this store exists, and Nix's settings select it. This runs Nix once, and takes the store directory on
+    /// trust.
+    pub(crate) fn is_configured(&self) -> bool {
+        let configured = Self::at(&configured_url(), Vec::new(), |_| self.store_dir.clone());
+        configured == *self && self.state_dir.exists()
     }
 
     /// The store selected by `nix --store named`: an existing chroot store directory or a URL.
@@ -96,6 +100,12 @@ impl LocalStore {
             store_dir,
         }
     }
+}
+
+fn configured_url() -> String {
+    let settings = NixSettings::of_user().ok();
+    let configured = settings.as_ref().and_then(|settings| settings.get("store"));
+    configured.map_or_else(url_of_environment, str::to_owned)
 }
 
 fn url_of_environment() -> String {

@@ -322,7 +322,8 @@ impl BatchPusher {
     async fn closure_of(&self, batch: &QueueBatch) -> Result<Closure> {
         let paths = batch.keys().cloned().collect();
         let store = self.evaluator.store.clone();
-        let mut closure = spawn_blocking(move || store.read_closure(&paths)).await??;
+        let mut closure =
+            spawn_blocking(move || store.query(&paths, QueryExtent::Closure)).await??;
         // `is_named` makes the node record this machine as the pusher. That is right only for builds, and the queue
         // also has paths that Nix has fetched, and references that were held back.
         for path in &mut closure.paths {

@@ -27,8 +27,8 @@ use tokio::time::timeout;
 use crate::exit::{CliError, Result};
 use crate::files;
 use crate::format::{chain, count, span, suffix};
-use crate::nix::LocalStore;
 use crate::nix::built::BuiltPaths;
+use crate::nix::{LocalStore, QueryExtent};
 use crate::path_filter::FilterArgs;
 use crate::queue::backlog::{QueueBatch, QueueEntry};
 use crate::queue::{PushQueue, QueueError};
@@ -407,7 +407,7 @@ impl PerRunQueues {
         let mut missing = own.intersection(&queued).count() as u64;
         // A path has also left the queue if Nix has collected it before its push.
         let store = &pusher.evaluator.store;
-        for path in store.read_closure(&(own - &queued))?.invalid {
+        for path in store.query(&(own - &queued), QueryExtent::Closure)?.invalid {
             if !pusher.is_cached(&path).await {
                 ui.note(format_args!("not pushed, and gone from the store: {path}"));
                 missing += 1;

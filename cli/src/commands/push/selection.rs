@@ -14,6 +14,7 @@ use crate::args::PushArgs;
 use crate::exit::{CliError, Result};
 use crate::format::chain;
 use crate::nix::installable::FlakeOutput;
+use crate::nix::program::concurrently;
 use crate::nix::{Closure, LocalStore, NixError};
 
 pub(super) struct PathSelection {
@@ -50,7 +51,7 @@ fn has_flake(arguments: &[PathBuf]) -> bool {
     arguments.any(|argument| FlakeOutput::parse(argument).is_some())
 }
 
-/// `store` is the store of `args`, if the caller has opened it already.
+/// `store` is the store of `args`, which the caller must have opened if it [`may_build`].
 pub(super) async fn select(
     args: &PushArgs,
     arguments: Vec<PathBuf>,
@@ -78,16 +79,16 @@ pub(super) async fn select(
 }
 
 impl PathSelection {
-    /// Selects from the machine's store. It first tries the `assumed` location, which the environment gives, since
-    /// `LocalStore::system` starts Nix to find the real one, and that takes about as long as the query itself.
+    /// Selects from the machine's store, without building. It tries the `assumed` location, which the environment
+    /// gives, while Nix starts and confirms it, since that takes about as long as the query itself.
     fn from_system_store(arguments: &[PathBuf], args: &PushArgs) -> Result<Self> {
-        if args.build_closure || has_flake(arguments) {
-            // Nix may have to build here, and a build that fails must not run twice, so no guess is made.
-            return Self::of(LocalStore::system(), arguments, args);
-        }
         let assumed = LocalStore::assumed();
-        let selected = Self::of(assumed.clone(), arguments, args);
-        if selected.as_ref().is_ok_and(Self::is_store_confirmed) {
+        let (is_configured, selected) = concurrently(
+            || assumed.is_configured(),
+            || Self::of(assumed.clone(), arguments, args),
+        );
+        let has_all = |selected: &Self| selected.unusable.reasons.is_empty();
+        if is_configured && selected.as_ref().is_ok_and(has_all) {
             return selected;
         }
         let store = LocalStore::system();
@@ -123,11 +124,6 @@ impl PathSelection {
             unusable: UnusableArguments { reasons, invalid },
         })
     }
-
-    /// Whether Nix knows all arguments, and their files are in the store directory that was assumed.
-    fn is_store_confirmed(&self) -> bool {
-        self.unusable.reasons.is_empty() && self.store.contains_closure(&self.closure)
-    }
 }
 
 /// Resolves one argument to store paths, and returns them and those that the options add. A flake output is built
@@ -137,9 +133,9 @@ fn find_paths(
     store: &LocalStore,
     argument: &Path,
 ) -> Result<(Vec<StorePath>, Vec<StorePath>), NixError> {
-    let flake = match FlakeOutput::parse(argument) {
-        Some(output) if store.resolve(argument).is_err() => Some(output),
-        _ => None,
+    let flake = match store.resolve(argument) {
+        Ok(_) => None,
+        Err(_) => FlakeOutput::parse(argument),
     };
     let paths = match flake {
         Some(output) => store.build(output, args.dry_run)?,

@@ -175,14 +175,15 @@ fn a_store_without_a_directory_is_not_watched() {
     program::run(&mut watch).exits_with(2).prints("--store");
 }
 
-/// A second start of Nix adds noticeably to the cost of a small push.
+/// A second start of Nix adds noticeably to the cost of a small push, and `nix path-info` to that of a large one.
 #[test]
-fn a_push_starts_nix_once() {
+fn a_push_starts_nix_once_and_only_for_its_settings() {
     let dir = temp_dir();
     let log = dir.path().join("log");
     let search_path = env::var("PATH").expect("a PATH");
     for name in ["nix", "nix-instantiate", "nix-store"] {
-        let script = format!("#!/bin/sh\necho {name} >>\"$LOG\"\nPATH=$REAL exec {name} \"$@\"\n");
+        let script =
+            format!("#!/bin/sh\necho {name} \"$*\" >>\"$LOG\"\nPATH=$REAL exec {name} \"$@\"\n");
         let file = dir.path().join(name);
         fs::write(&file, script).expect("write a script");
         fs::set_permissions(&file, Permissions::from_mode(0o755)).expect("make it executable");
@@ -192,7 +193,9 @@ fn a_push_starts_nix_once() {
     let mut push = node.cli().push_command(&[&path]);
     push.env("PATH", dir.path()).env("REAL", search_path);
     program::run(push.env("LOG", &log)).succeeds();
-    assert_eq!(fs::read_to_string(log).expect("Nix was started"), "nix\n");
+    let calls = fs::read_to_string(log).expect("Nix was started");
+    assert_eq!(calls.lines().count(), 1, "{calls}");
+    assert!(calls.contains("show-config"), "{calls}");
 }
 
 /// `push` takes the same arguments as `nix path-info`.
