@@ -82,8 +82,10 @@ pub(super) fn find(
     let query = format!(
         "SELECT {ENTRY_COLUMNS}, hash, ifnull(narSize, 0), ifnull(deriver, ''), registrationTime FROM ValidPaths WHERE path > ?1 || '-' AND path < ?1 || '.'"
     );
-    let mut references = database
-        .prepare("SELECT path FROM Refs JOIN ValidPaths ON reference = id WHERE referrer = ?")?;
+    // Members look paths up one by one, and parsing these statements takes longer than running them.
+    let mut references = database.prepare_cached(
+        "SELECT path FROM Refs JOIN ValidPaths ON reference = id WHERE referrer = ?",
+    )?;
     let mut details = |row: &Row| {
         let (id, entry) = parse_entry(row)?;
         Ok(FullCatalogEntry {
@@ -97,7 +99,7 @@ pub(super) fn find(
                 .collect::<Result<_>>()?,
         })
     };
-    let mut paths = database.prepare(&query)?;
+    let mut paths = database.prepare_cached(&query)?;
     let mut found = Vec::new();
     for hash in hashes {
         let row = paths.query_row([format!("/nix/store/{hash}")], &mut details);
