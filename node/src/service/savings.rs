@@ -13,7 +13,7 @@ use crate::metrics::Origin;
 use crate::service::Services;
 use crate::service::savings::fetches::{ClientIp, CountedInSavings};
 use crate::sys::clock::unix_now;
-use crate::sys::task::spawn;
+use crate::sys::task::blocking;
 
 pub(crate) mod fetches;
 
@@ -44,11 +44,8 @@ impl TrackedFetch {
         if self.external_origin == Some(Origin::Upstream) {
             return;
         }
-        spawn(async move {
-            let services = Arc::clone(&self.services);
-            // A fetch that cannot be looked up goes uncounted.
-            let _ = services.blocking(move |_| self.count()).await;
-        });
+        // Nothing waits for the result: a fetch that cannot be looked up goes uncounted.
+        drop(blocking(move || self.count()));
     }
 
     /// Adds the fetched bytes to the savings, unless they came from outside the cluster, and the build that Nix was
