@@ -28,6 +28,7 @@ use crate::directory::events::ClusterEvent;
 use crate::fetch::ahead::Prefetcher;
 use crate::fetch::download::Downloads;
 use crate::fetch::resolve::PathResolver;
+use crate::fetch::source::own_store::OwnStoreSource;
 use crate::fetch::source::upstream::UpstreamSource;
 use crate::fetch::source::upstream::delegate::DelegateFinder;
 use crate::jobs::bucket::check::BucketChecker;
@@ -106,6 +107,9 @@ impl Services {
             local: Arc::clone(&local),
             downloads: Downloads::new(local.store.clone(), config.data_dir.clone()),
             samples: Arc::default(),
+            own_store: Arc::new(OwnStoreSource {
+                local: Arc::clone(&local),
+            }),
             upstreams: Arc::new(UpstreamSource::new(&local, upstream_metrics)),
             cluster: ClusterSlot::default(),
         });

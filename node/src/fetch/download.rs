@@ -253,9 +253,13 @@ impl Downloads {
     }
 
     /// Returns whether there is any NAR for [`flush`](Self::flush) to store.
-    pub(crate) fn has_unstored(&self) -> bool {
-        let is_kept = |spec: &DownloadSpec| self.storage.is_kept(spec);
-        !self.table.lock().waiting_to_be_stored(is_kept).is_empty()
+    pub(crate) fn has_unstored(&self, is_selected: impl Fn(&DownloadSpec) -> bool) -> bool {
+        !self.unstored(is_selected).is_empty()
+    }
+
+    fn unstored(&self, is_selected: impl Fn(&DownloadSpec) -> bool) -> Vec<Arc<Download>> {
+        let table = self.table.lock();
+        table.waiting_to_be_stored(|spec| self.storage.is_kept(spec) && is_selected(spec))
     }
 
     /// Callers take the generation before a lookup in the store, and pass it to [`Downloads::may_be_stored_since`].
@@ -279,10 +283,7 @@ impl Downloads {
         is_selected: impl Fn(&DownloadSpec) -> bool,
         wait_max: Duration,
     ) {
-        let verified = self
-            .table
-            .lock()
-            .waiting_to_be_stored(|spec| self.storage.is_kept(spec) && is_selected(spec));
+        let verified = self.unstored(is_selected);
         for download in &verified {
             download.request_storing();
         }

@@ -60,6 +60,7 @@ pub(crate) struct PathResolver {
     pub(crate) local: Arc<LocalNode>,
     pub(crate) downloads: Arc<Downloads>,
     pub(crate) samples: Arc<SamplePaths>,
+    pub(crate) own_store: Arc<OwnStoreSource>,
     pub(crate) upstreams: Arc<UpstreamSource>,
     pub(crate) cluster: ClusterSlot<Arc<ClusterSources>>,
 }
@@ -178,10 +179,7 @@ impl PathResolver {
             None => None,
         };
         if location == ClientLocation::Remote {
-            let own_store = OwnStoreSource {
-                local: Arc::clone(&self.local),
-            };
-            sources.push(ranked(Arc::new(own_store), NO_DELAY, false));
+            sources.push(ranked(self.own_store.clone(), NO_DELAY, false));
         }
         if let Some(id) = cache.settings.shared_as
             && let Some(cluster) = cluster
@@ -208,6 +206,22 @@ impl PathResolver {
             .await;
         sources.retain(|ranked| ranked.has_cache_paths);
         sources
+    }
+
+    /// Returns false only if `resolve_path` would report [`Miss::UNKNOWN`] to any client. It reads only memory.
+    pub(crate) fn may_know(&self, cache: &Cache, hash: &StorePathHash) -> bool {
+        if self.miss_at_start(cache) != Miss::UNKNOWN {
+            return true;
+        }
+        let may_know = |source: &dyn PathSource| source.may_know(cache, hash);
+        may_know(&*self.upstreams)
+            || may_know(&*self.samples)
+            || may_know(&*self.own_store)
+            || self.cluster.get().is_some_and(|cluster| {
+                may_know(&*cluster.peers)
+                    || may_know(&*cluster.bucket)
+                    || may_know(&*cluster.nix_stores)
+            })
     }
 
     /// Looks a path up once, without waiting for an outage to end.

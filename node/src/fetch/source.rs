@@ -23,8 +23,8 @@
 //! 3. Implement [`RemoteNar`] and its `NarTransfer` to deliver the bytes. `download` verifies and serves them. It keeps
 //!    them if you set `keep_as` and implement `publication`. Set `DownloadKey::private_cache` for bytes that only one
 //!    cache may get.
-//! 4. Add the source to `PathResolver::sources`, in `fetch/resolve.rs`. If it needs a cluster, it belongs in
-//!    `ClusterSources`, in the same file. Otherwise it is a field of `PathResolver`, which `service.rs` builds. If
+//! 4. Add the source to `PathResolver::sources` and `may_know`, in `fetch/resolve.rs`. If it needs a cluster, it belongs
+//!    in `ClusterSources`, in the same file. Otherwise it is a field of `PathResolver`, which `service.rs` builds. If
 //!    `find_nar` needs the store path, extend `needs_path_in_url`.
 //! 5. Add a variant to [`Origin`], and name it for `doctor` in `service/status/diagnosis.rs`.
 //! 6. Add a field to `SentBytesByOrigin` in `api/inspect.rs`, and count it in `local_node/traffic.rs`. Show it on the
@@ -56,9 +56,12 @@ pub(crate) mod race;
 pub(crate) mod samples;
 pub(crate) mod upstream;
 
-/// One kind of source in which the resolver looks up missing paths. Both methods return within the source's own
+/// One kind of source in which the resolver looks up missing paths. Both lookups return within the source's own
 /// deadline, and are cancel safe. Neither downloads a NAR or waits for an outage to end: the [`Miss`] reports that.
 pub(crate) trait PathSource: Send + Sync {
+    /// Returns false only if `find_path` would report [`Miss::UNKNOWN`] without a request. It reads only memory.
+    fn may_know(&self, cache: &Cache, hash: &StorePathHash) -> bool;
+
     /// Finds a path whose NAR this source can deliver now.
     fn find_path<'a>(&'a self, cache: &'a Arc<Cache>, hash: StorePathHash) -> LookupFuture<'a>;
 

@@ -1,7 +1,7 @@
 //! Serves `<hash>.narinfo`, the most frequent request.
 //!
-//! Rendered responses are cached in memory, under the cache's local id (`serial`) and the hash. A hit is served without
-//! awaiting or parsing more than the target ([`from_memory`]). The slow path ([`get`]) gives the same response.
+//! Rendered responses are cached in memory, under the cache's local id (`serial`) and the hash. Such a hit, and most
+//! misses, are served without awaiting ([`from_memory`]). The slow path ([`get`]) gives the same response.
 
 use std::sync::Arc;
 
@@ -10,6 +10,7 @@ use hyper::header::{AUTHORIZATION, HeaderMap, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::{Method, Request, Response, StatusCode};
 
+use crate::api::diagnosis::MissReason;
 use crate::caches::Cache;
 use crate::caches::narinfo_memory::RenderedNarinfo;
 use crate::fetch::ahead::PrefetchSession;
@@ -27,7 +28,7 @@ use crate::http::{SocketKind, check_request};
 use crate::metrics::{Origin, Route};
 use crate::service::read::narinfo::{self, NarinfoReader};
 
-/// Fast path for a cached narinfo of a public cache; `None` otherwise.
+/// Fast path for a cached or unknown narinfo of a public cache; `None` otherwise.
 pub(crate) fn from_memory<B>(
     server: &HttpServer,
     request: &Request<B>,
@@ -51,8 +52,13 @@ pub(crate) fn from_memory<B>(
     if !cache.settings.public || server.is_guarded(&cache, headers) {
         return None;
     }
-    let rendered = narinfo::from_memory(&server.services, &cache, hash)?;
-    let response = respond(server, &cache, &rendered, headers, Origin::Local);
+    let response = match narinfo::from_memory(&server.services, &cache, hash) {
+        Some(rendered) => respond(server, &cache, &rendered, headers, Origin::Local),
+        None if narinfo::is_unknown(&server.services, &cache, hash) => {
+            report_miss(server, &cache, hash, MissReason::Unknown)
+        }
+        None => return None,
+    };
     let status = response.status().as_u16();
     server.local.metrics.count_response(Route::Narinfo, status);
     Some(response)
@@ -78,15 +84,21 @@ pub(crate) async fn get(
         head,
     };
     let search = request.hold_narinfo(|| narinfo::find(&server.services, &cache, hash, &reader));
-    let reason = match accompany(head, &request, search).await.flatten() {
-        Some(Ok((rendered, origin))) => {
-            return respond(server, &cache, &rendered, &head.headers, origin);
-        }
-        Some(Err(reason)) => reason,
-        None => return node_stops(),
-    };
+    match accompany(head, &request, search).await.flatten() {
+        Some(Ok((rendered, origin))) => respond(server, &cache, &rendered, &head.headers, origin),
+        Some(Err(reason)) => report_miss(server, &cache, hash, reason),
+        None => node_stops(),
+    }
+}
+
+fn report_miss(
+    server: &HttpServer,
+    cache: &Cache,
+    hash: StorePathHash,
+    reason: MissReason,
+) -> Response<Body> {
     server.local.metrics.narinfo_misses.inc();
-    server.record_miss(Route::Narinfo, &cache, Some(hash), reason);
+    server.record_miss(Route::Narinfo, cache, Some(hash), reason);
     not_found()
 }
 

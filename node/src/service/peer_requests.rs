@@ -96,7 +96,8 @@ fn has_paths_ahead_of_gossip(services: &Services, cluster: &Cluster, watcher: No
     let is_near = cluster.context.tier(&watcher) == Some(SourceTier::Lan);
     // A path passes from the downloads to the announcer, so this order overlooks none.
     is_near
-        && (services.resolver.downloads.has_unstored() || cluster.member.announcer.has_new_paths())
+        && (services.resolver.downloads.has_unstored(|_| true)
+            || cluster.member.announcer.has_new_paths())
 }
 
 fn respond_blocking(cluster: &Arc<Cluster>, from: NodeId, query: PeerQuery) -> Option<PeerReply> {

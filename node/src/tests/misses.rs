@@ -10,6 +10,7 @@ use attic_p2p::link::{LinkTable, PeerLink};
 use attic_p2p::progress::QUOTA_BYTES;
 use attic_store::{Store, StoreOptions, StorePathHash};
 use futures::future::BoxFuture;
+use hyper::Request;
 use serde_json::json;
 use tokio::task::yield_now;
 use tokio::time::{Instant, timeout};
@@ -24,6 +25,8 @@ use crate::fetch::download::spec::{DownloadPurpose, DownloadSpec};
 use crate::fetch::download::{CLIENT_WAIT_MAX, Downloads};
 use crate::fetch::resolve::{ClientLocation, Miss};
 use crate::fetch::source::chunks::ChunkFetcher;
+use crate::http::state::HttpServer;
+use crate::http::{SocketKind, narinfo};
 use crate::tests::member::TestMember;
 use crate::tests::world::{import, noise, numbered_hash, until};
 
@@ -151,6 +154,32 @@ async fn misses_skip_a_quiet_neighbour_until_its_next_push() {
     let (hash, _) = holder.publish("main", 1, noise("tool", 10_000)).await;
     holder.cluster().member.notices.notify_watchers().await;
     assert_eq!(miss(&laptop, hash).await, None);
+}
+
+/// Returns the status of a narinfo, if the node answers it without a task, a timer or a blocking thread.
+fn status_from_memory(member: &TestMember, hash: StorePathHash) -> Option<u16> {
+    let request = Request::get(format!("/main/{hash}.narinfo")).body(());
+    let server = HttpServer::new(&member.services);
+    let response = narinfo::from_memory(&server, &request.unwrap(), SocketKind::Unix)?;
+    Some(response.status().as_u16())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_miss_comes_from_memory_unless_a_neighbour_may_have_the_path() {
+    let (holder, laptop) = quiet_holder_and_laptop().await;
+    // This completes the filter of the stored paths.
+    laptop.services.local.store.note_miss().unwrap();
+    until("a miss comes from memory", || {
+        status_from_memory(&laptop, numbered_hash(2)) == Some(404)
+    })
+    .await;
+
+    let (hash, announced) = holder.publish("main", 1, noise("tool", 10_000)).await;
+    holder.cluster().member.notices.notify_watchers().await;
+    assert_eq!(status_from_memory(&laptop, hash), None);
+    laptop.until_known(announced.cache, &hash).await;
+    assert_eq!(status_from_memory(&laptop, hash), None);
+    assert_eq!(status_from_memory(&holder, hash), None);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -109,6 +109,27 @@ impl PathFinder {
         self.sync.look_up(look_up).await
     }
 
+    /// Returns false if `find_for_client` would report an unknown path without a query. The order matters: a record
+    /// moves from a peer to the replies, and from there to the directory.
+    pub(crate) fn may_know(&self, cache: CacheId, hash: StorePathHash) -> bool {
+        let view = &self.context.view;
+        !self.has_synced()
+            || !self.are_readers_quiet(cache)
+            || self.found_by_query(cache, &hash).is_some()
+            || view.is_announced(cache, &hash)
+            || view.removal_reason(cache, &hash).is_some()
+    }
+
+    /// Returns whether all peers that may read the cache are quiet. Their rights take longer to check, so that is last.
+    fn are_readers_quiet(&self, cache: CacheId) -> bool {
+        let mut peers = self.context.connected();
+        peers.retain(|node| !self.notices.is_quiet(*node));
+        if !peers.is_empty() {
+            self.context.view.retain_readers(&mut peers, cache);
+        }
+        peers.is_empty()
+    }
+
     async fn look_up(
         &self,
         cache: CacheId,
@@ -163,11 +184,12 @@ impl PathFinder {
 
     /// Returns whether there may be a peer to query. Otherwise a miss needs neither a task nor a blocking thread.
     fn needs_query(&self, key: PathKey, quiet_peers: QuietPeers) -> bool {
+        if self.are_readers_quiet(key.0) && self.may_skip_quiet(key, quiet_peers) {
+            return false;
+        }
         let mut peers = self.context.connected();
         self.context.view.retain_readers(&mut peers, key.0);
-        let are_quiet = peers.iter().all(|node| self.notices.is_quiet(*node));
-        let are_skipped = are_quiet && self.may_skip_quiet(key, quiet_peers);
-        !peers.is_empty() && !are_skipped
+        !peers.is_empty()
     }
 
     /// If the directory has the path, even a quiet peer may have fetched a copy and not announced it yet.

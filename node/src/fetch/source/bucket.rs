@@ -43,6 +43,11 @@ pub(crate) struct BucketSource {
 }
 
 impl PathSource for BucketSource {
+    fn may_know(&self, cache: &Cache, hash: &StorePathHash) -> bool {
+        let id = cache.settings.shared_as;
+        id.is_some_and(|id| !self.finder.has_synced() || self.context.view.is_announced(id, hash))
+    }
+
     fn find_path<'a>(&'a self, cache: &'a Arc<Cache>, hash: StorePathHash) -> LookupFuture<'a> {
         Box::pin(async move {
             let id = cache.settings.shared_as.ok_or(Miss::UNKNOWN)?;

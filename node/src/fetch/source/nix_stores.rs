@@ -85,6 +85,17 @@ struct ConfirmedOffer {
 }
 
 impl PathSource for NixStoreSource {
+    fn may_know(&self, cache: &Cache, hash: &StorePathHash) -> bool {
+        let Some(id) = cache.settings.shared_as else {
+            return false;
+        };
+        if !self.sync.is_over() || !self.sharers(hash).is_empty() {
+            return true;
+        }
+        let members = self.members.lock();
+        members.values().any(|member| member.is_in_filter(id, hash))
+    }
+
     fn find_path<'a>(&'a self, cache: &'a Arc<Cache>, hash: StorePathHash) -> LookupFuture<'a> {
         Box::pin(self.sync.look_up(move || self.find(cache, hash, None)))
     }

@@ -27,16 +27,20 @@ use crate::nix_store::archive::PIECE_LEN;
 use crate::nix_store::checks::{CheckLevel, CheckOutcome};
 use crate::sys::task::blocking;
 
-/// Finds paths in this machine's Nix store. The resolver creates one for each lookup that may use that store.
+/// Finds paths in this machine's Nix store.
 #[derive(Clone)]
 pub(crate) struct OwnStoreSource {
     pub(crate) local: Arc<LocalNode>,
 }
 
 impl PathSource for OwnStoreSource {
+    fn may_know(&self, _: &Cache, hash: &StorePathHash) -> bool {
+        self.local.nix_store.inventory().may_have(hash)
+    }
+
     fn find_path<'a>(&'a self, cache: &'a Arc<Cache>, hash: StorePathHash) -> LookupFuture<'a> {
         Box::pin(async move {
-            if !self.local.nix_store.inventory().may_have(&hash) {
+            if !self.may_know(cache, &hash) {
                 return Err(Miss::UNKNOWN);
             }
             let store = self.clone();

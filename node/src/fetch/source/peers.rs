@@ -78,6 +78,11 @@ impl PeerSource {
 }
 
 impl PathSource for PeerSource {
+    fn may_know(&self, cache: &Cache, hash: &StorePathHash) -> bool {
+        let id = cache.settings.shared_as;
+        id.is_some_and(|id| self.finder.may_know(id, *hash))
+    }
+
     fn find_path<'a>(&'a self, cache: &'a Arc<Cache>, hash: StorePathHash) -> LookupFuture<'a> {
         Box::pin(async move {
             // Only a cache that is shared with the cluster has this id.

@@ -22,6 +22,10 @@ use crate::fetch::source::{LookupFuture, NarQuery, PathSource, RemotePath};
 use crate::metrics::Origin;
 
 impl PathSource for SamplePaths {
+    fn may_know(&self, cache: &Cache, hash: &StorePathHash) -> bool {
+        self.find(cache, hash).is_some()
+    }
+
     fn find_path<'a>(&'a self, cache: &'a Arc<Cache>, hash: StorePathHash) -> LookupFuture<'a> {
         Box::pin(async move {
             let (info, bytes) = self.find(cache, &hash).ok_or(Miss::UNKNOWN)?;

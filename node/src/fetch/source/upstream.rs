@@ -57,6 +57,10 @@ pub(crate) struct UpstreamSource {
 }
 
 impl PathSource for UpstreamSource {
+    fn may_know(&self, cache: &Cache, _: &StorePathHash) -> bool {
+        self.has_any_for(cache)
+    }
+
     fn find_path<'a>(&'a self, cache: &'a Arc<Cache>, hash: StorePathHash) -> LookupFuture<'a> {
         Box::pin(async move {
             let narinfo = self.lookups.find_path(cache, hash).await?;

@@ -43,10 +43,8 @@ pub(crate) async fn find(
         Ok(found) => return Ok(found),
         Err(miss) => miss,
     };
-    // A finished download may reach the store after `mark`, and so have escaped both lookups. `keep_as` has the cache
-    // and the path under which a download is stored.
-    let has_path = |spec: &DownloadSpec| spec.keep_as.is_some_and(|(_, path)| path == hash);
-    if downloads.may_be_stored_since(mark, has_path).await
+    // A finished download may reach the store after `mark`, and so have escaped both lookups.
+    if downloads.may_be_stored_since(mark, is_kept_as(hash)).await
         && let Some(stored) = from_store(services, cache, hash, is_zstd).await
     {
         return Ok((stored, Origin::Local));
@@ -55,6 +53,20 @@ pub(crate) async fn find(
         return Err(Miss::Absent(miss.reason()));
     }
     Err(miss)
+}
+
+/// Whether [`find`] would report an unknown path, as far as memory alone can tell. The store is checked last, since a
+/// path moves there from its source by way of a download.
+pub(crate) fn is_unknown(services: &Services, cache: &Cache, hash: StorePathHash) -> bool {
+    let resolver = &services.resolver;
+    !resolver.may_know(cache, &hash)
+        && !resolver.downloads.has_unstored(is_kept_as(hash))
+        && !services.local.store.may_have_path(&cache.name, &hash)
+}
+
+/// Selects the downloads that are to be stored as this path.
+fn is_kept_as(hash: StorePathHash) -> impl Fn(&DownloadSpec) -> bool {
+    move |spec| spec.keep_as.is_some_and(|(_, path)| path == hash)
 }
 
 /// The narinfo of a stored path for a client with zstd, if it was rendered before.
