@@ -19,7 +19,7 @@ function savings(all, silent) {
     figures({
       "Fetched instead of built": total("builds") > 0 ? count(total("builds"), "build") : undefined,
       "Build time spared": total("builds") > total("untimed_builds") ? atLeast + span(total("build_seconds"), atLeast ? Math.floor : Math.round) : undefined,
-      "Not from the internet, unpacked": total("bytes") > 0 ? bytes(total("bytes")) : undefined,
+      "Downloads spared (unpacked)": total("bytes") > 0 ? bytes(total("bytes")) : undefined,
     }),
     since,
   ];
