@@ -238,7 +238,9 @@ fn du_tells_pushes_from_fetched_paths_and_copies() {
 
 #[test]
 fn a_push_to_a_cache_that_the_member_may_not_read_names_the_missing_right() {
-    let cluster = office(2);
+    let cluster = ProcessCluster::new(2);
+    let ticket = cluster[0].run_ok(&["invite"]).stdout;
+    cluster.join(1, ticket.trim()).succeeds();
     cluster[0].run_ok(&["cache", "create", "team"]);
     let path = random_path("without-the-right", 1000);
     cluster[1]
