@@ -15,7 +15,7 @@ pub struct Problem {
     pub detail: String,
     /// The next step, with commands in backticks.
     pub remedy: String,
-    /// Whether it concerns only an administrator, which this node is not. A terminal leaves it out.
+    /// Whether it concerns only an administrator, which this node is not. A terminal and the page leave it out.
     #[serde(default, skip_serializing_if = "is_default")]
     pub for_administrator: bool,
     /// Known only in the process that has found the problem.

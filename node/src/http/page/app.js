@@ -93,7 +93,7 @@ function signInView() {
 }
 
 function showHealth() {
-  const problems = isDown ? [outage()] : about.problems;
+  const problems = isDown ? [outage()] : about.problems.filter((problem) => !problem.for_administrator);
   const isHealthy = problems.every(({ severity }) => severity === "notice");
   /** @param {Problem} problem */
   const show = ({ severity, title, detail, remedy }) => banner(severity, `${title}.`, detail && note(detail), prose(remedy));

@@ -2,7 +2,7 @@
 
 type Child = Node | string | false | null | undefined;
 type Rights = Record<string, number | undefined>;
-type Problem = { severity: string; title: string; detail: string; remedy: string };
+type Problem = { severity: string; title: string; detail: string; remedy: string; for_administrator?: boolean };
 type Source = "local" | "peers" | "nix_stores" | "bucket" | "upstreams";
 type Pusher = { node: string; name?: string; ci_job?: boolean; subject?: string; at: number; build_seconds?: number };
 type Savings = { since: number; builds: number; build_seconds: number; untimed_builds: number; bytes: number };
