@@ -521,11 +521,17 @@ impl Publisher {
     }
 
     pub(crate) fn no_key_error(&self, cache: &Cache) -> PublishError {
+        let name = &cache.name;
+        let command = self.command_to_allow_writing(cache);
+        let own = self.cluster.view().and_then(|view| view.member(view.me));
+        if own.is_some_and(|own| !own.scopes.may_write(cache.original_name())) {
+            return PublishError::NoKey(format!(
+                "this node may not write cache {name}: an administrator has to run {command}"
+            ));
+        }
         PublishError::NoKey(format!(
-            "this node does not have the key of cache {}: if it has left its cluster, join again; otherwise the key \
-             has not come yet, or an administrator has to run {}",
-            cache.name,
-            self.command_to_allow_writing(cache)
+            "this node does not have the key of cache {name}: if it has left its cluster, join again; otherwise the key \
+             has not come yet, or an administrator has to run {command}"
         ))
     }
 

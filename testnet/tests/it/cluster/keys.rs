@@ -275,6 +275,6 @@ fn a_writer_that_rejoins_as_reader_does_not_sign() {
     cluster[1]
         .push(&[&after])
         .exits_with(1)
-        .prints("does not have the key");
+        .prints("may not write cache main");
     assert_eq!(narinfo_status(&cluster[0], &after), 404);
 }
