@@ -8,7 +8,6 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use attic_node_core::config::data_dir::DataDir;
-use attic_node_core::config::pasted_secrets;
 use attic_node_core::config::{Config, ConfigLayers, ConfigSources};
 use attic_node_core::sys::file::read_secret;
 use attic_node_core::sys::redact::redact_url;
@@ -325,7 +324,7 @@ impl Context {
     /// The token from `--token-file`, or else from the login or the environment.
     fn named_token(&self) -> Result<Option<BearerToken>> {
         if let Some(file) = &self.args.token_file {
-            let text = secret::token(&pasted_secrets::read_private(file)?, file.display())?;
+            let text = secret::token(&secret::read_private(file)?, file.display())?;
             return parse_token(&text, file).map(Some);
         }
         if !self.reads_token_variable {

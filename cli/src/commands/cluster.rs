@@ -9,6 +9,7 @@ use crate::args::flags::JsonArgs;
 use crate::context::Context;
 use crate::exit::{CliError, Result};
 use crate::format::{bytes, count, suffix};
+use crate::input::secret;
 use crate::machine::refresh;
 use crate::show::cluster::{connected_text, count_connected, no_key_suffix, show_port};
 use crate::show::storage::bucket_line;
@@ -39,9 +40,7 @@ pub(super) async fn run(context: &Context, subcommand: ClusterCommand) -> Result
         } => backup::refound(context, force, confirm, json).await,
         ClusterCommand::Rebuild(args) => {
             let request = RestoreFromBucketRequest {
-                cluster_key: pasted_secrets::cluster_key(&pasted_secrets::read_private(
-                    &args.cluster_key,
-                )?),
+                cluster_key: pasted_secrets::cluster_key(&secret::read_private(&args.cluster_key)?),
                 cluster: args.cluster,
             };
             rebuild(context, request, args.json).await

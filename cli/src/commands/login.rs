@@ -2,8 +2,6 @@
 
 use std::path::{self, Path};
 
-use attic_node_core::config::pasted_secrets;
-
 use crate::args::login::LoginArgs;
 use crate::client::{Client, ClientError, Endpoint};
 use crate::context::Context;
@@ -104,9 +102,9 @@ fn login_from_args(
 fn given_token(context: &Context, args: &LoginArgs) -> Result<Option<String>> {
     let text = match (&args.token, &context.global_args().token_file) {
         (Some(given), _) => secret::read(given).map_err(CliError::file("read token", given))?,
-        (None, Some(file)) => pasted_secrets::read_private(file)?,
+        (None, Some(file)) => secret::read_private(file)?,
         (None, None) if args.address.is_some() && secret::is_input_redirected() => {
-            let piped = pasted_secrets::read_private(Path::new("-"))?;
+            let piped = secret::read_private(Path::new("-"))?;
             let token = secret::token(&piped, "standard input")?;
             return Ok(Some(token).filter(|token| !token.is_empty()));
         }

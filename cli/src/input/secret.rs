@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use attic_node_core::config::pasted_secrets;
+use attic_node_core::sys::file::FileError;
 use rustix::fs::{FileType, fstat};
 use rustix::io::{FdFlags, fcntl_setfd, ioctl_fionbio};
 
@@ -22,6 +23,15 @@ pub(crate) fn read(given: &str) -> io::Result<String> {
         return pasted_secrets::read(Path::new(given));
     }
     Ok(given.to_owned())
+}
+
+/// Reads a file that the user has named, and that only its owner may read.
+pub(crate) fn read_private(file: &Path) -> Result<String> {
+    pasted_secrets::read_private(file).map_err(|error| match error {
+        // The hints for a `FileError` assume that the file is in the data directory.
+        FileError::Io { path, source, .. } => CliError::file("read", path)(source),
+        other => other.into(),
+    })
 }
 
 /// Trims a token, and refuses one with other text around it. The error names `origin`.

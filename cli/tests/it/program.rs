@@ -179,6 +179,17 @@ fn a_token_that_others_can_read_is_refused() {
 }
 
 #[test]
+fn a_missing_token_file_is_not_taken_for_a_missing_node() {
+    let home = TempHome::new();
+    let endpoint = format!("unix:{}/socket", home.path().display());
+    let line = format!("--token-file absent --endpoint {endpoint} status");
+    let output = home.command(&line).output().unwrap();
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert!(!stderr.contains("start a node"), "{stderr}");
+    check_output(output, 1, &["read absent: No such file"]);
+}
+
+#[test]
 fn an_empty_token_is_called_empty() {
     let home = TempHome::new();
     let token = home.path().join("ci-token");
