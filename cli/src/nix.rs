@@ -230,9 +230,7 @@ impl LocalStore {
             Ok(Some(name)) => return parse_name(&name.to_string_lossy(), argument),
             Ok(None) if path == store_dir => format!("{path} is the whole store"),
             Ok(None) => format!("{path} is not in {store_dir}, and no link to something there"),
-            Err(_) if path.contains('"') || path.starts_with('\'') => {
-                format!("{path} has quotes: give the bare path, as `jq -r` prints it")
-            }
+            Err(_) if argument::has_quotes(&path) => format!("{path} {}", argument::HAS_QUOTES),
             Err(source) => return Err(NixError::Read(argument.to_owned(), source)),
         };
         Err(NixError::NotInStore(message, None))

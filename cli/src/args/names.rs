@@ -9,7 +9,7 @@ use attic_node_core::config::duration;
 use attic_store::store_path::{StorePath, StorePathHash};
 use time::{Date, Month};
 
-use crate::nix::argument::{below, follow_links};
+use crate::nix::argument::{HAS_QUOTES, below, follow_links, has_quotes};
 
 /// A path in a cache, as given by the user.
 ///
@@ -32,6 +32,9 @@ impl FromStr for StorePathArg {
             Some(_) => None,
             None => text.parse().ok().or_else(|| resolve(Path::new(text))),
         };
+        if path.is_none() && has_quotes(text) {
+            return Err(HAS_QUOTES);
+        }
         let hash = hash
             .or_else(|| path.as_ref().map(|path| *path.hash()))
             .ok_or("neither a store path, nor the hash part of one, nor a link to one")?;

@@ -15,6 +15,7 @@ use crate::doctor::path::RequestedPath;
 use crate::doctor::report::DoctorReport;
 use crate::exit::{CliError, Result};
 use crate::nix::LocalStore;
+use crate::nix::argument::{HAS_QUOTES, has_quotes};
 use crate::nix::installable::FlakeOutput;
 use crate::steps::sharing;
 
@@ -128,6 +129,9 @@ fn parse_subject(text: &str) -> Result<CheckTarget> {
             flake: (!output.is_shell()).then(|| text.to_owned()),
         });
         return Ok(CheckTarget::Paths(targets.collect()));
+    }
+    if has_quotes(text) {
+        return Err(CliError::Usage(format!("{text} {HAS_QUOTES}")));
     }
     Err(CliError::Usage(format!(
         "{text} is not a cache, a store path, a link to one, or an output of a flake. For a Nix file, pass the derivation that `nix-instantiate` prints"

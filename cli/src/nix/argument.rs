@@ -4,6 +4,13 @@ use std::ffi::OsString;
 use std::io;
 use std::path::{Component, Path, PathBuf};
 
+/// Whether a path has kept the quotes of JSON or of a shell. No store path contains one.
+pub(crate) fn has_quotes(argument: &str) -> bool {
+    argument.contains('"') || argument.starts_with('\'')
+}
+
+pub(crate) const HAS_QUOTES: &str = "has quotes: give the bare path, as `jq -r` prints it";
+
 /// Follows `argument` link by link and returns the first match of `find`.
 ///
 /// As in `nix path-info`, only the last component is followed, and only until `find` matches. A program in a profile

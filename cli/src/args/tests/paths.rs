@@ -93,5 +93,7 @@ fn a_path_in_quotes_is_refused_for_its_quotes() {
         let quoted = format!("{before}/nix/store/{TOOL}{after}");
         let error = store.resolve(Path::new(&quoted)).unwrap_err().to_string();
         assert!(error.contains("has quotes"), "{error}");
+        let error = quoted.parse::<StorePathArg>().unwrap_err();
+        assert!(error.contains("has quotes"), "{error}");
     }
 }
