@@ -403,7 +403,7 @@ pub(crate) fn no_cluster_hint(ui: &Ui) -> String {
     let is_installed = ui.shell().location == NodeLocation::Service && !service::is_from_module();
     let join = if is_installed { "install" } else { "join" };
     ui.advice(&format!(
-        "Join one with `attic-node {join} TICKET`, or start one with `attic-node invite`."
+        "Join one with `attic-node {join} -` and a ticket, or start one with `attic-node invite`."
     ))
 }
 

@@ -34,7 +34,7 @@ pub(super) async fn run(context: &Context, args: JsonArgs) -> Result<()> {
     if let Some(screen) = ui.data_screen() {
         members.sort_by_key(|peer| peer.name.as_deref().map(str::to_lowercase));
         ui.lines(table_for_screen(screen, &members))?;
-        let hint = format!("All columns: {} | less -S", ui.command("peers"));
+        let hint = format!("More columns: {} | less -S", ui.command("peers"));
         ui.lines(screen.wrap("", &hint))?;
     } else {
         // The range names the numeric columns, which are aligned to the right.

@@ -111,11 +111,11 @@ pub(crate) fn report_state(ui: &Ui, status: &SharingStatus) {
     hint_at_builds(ui, status);
 }
 
-/// Says if local builds are left out. That needs no hint if the machine pushes its builds to a cache anyway.
+/// Says if local builds are left out. That needs no hint if the machine pushes them anyway, or may not share them.
 pub(crate) fn hint_at_builds(ui: &Ui, SharingStatus { offer, .. }: &SharingStatus) {
     match (offer.state, offer.builds, &offer.cannot_sign) {
         (ShareState::On, Some(true), Some(cause)) => ui.warn(format_args!("local builds are not shared: {cause}")),
-        (ShareState::On, None | Some(false), _) if pushing::cache().is_none() => ui.note("Paths that are built here are left out; `attic-node share on --builds` offers them too."),
+        (ShareState::On, None | Some(false), None) if pushing::cache().is_none() => ui.note("Paths that are built here are left out; `attic-node share on --builds` offers them too."),
         _ => {}
     }
 }

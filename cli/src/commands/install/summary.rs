@@ -33,7 +33,7 @@ pub(super) async fn print(
     lines.push(sharing_line(&client.sharing().await?.offer).to_owned());
     lines.push(match NewCachePolicy::saved_answer() {
         Some(true) => "also uses the cluster's new public caches".to_owned(),
-        Some(false) | None => "uses no new caches but team caches".to_owned(),
+        Some(false) | None => "uses no new caches unless they are team caches".to_owned(),
     });
     lines.push(if build_hook::is_on() {
         "waits for members' builds".to_owned()
