@@ -169,10 +169,15 @@ async fn a_miss_comes_from_memory_unless_a_neighbour_may_have_the_path() {
     let (holder, laptop) = quiet_holder_and_laptop().await;
     // This completes the filter of the stored paths.
     laptop.services.local.store.note_miss().unwrap();
-    until("a miss comes from memory", || {
-        status_from_memory(&laptop, numbered_hash(2)) == Some(404)
-    })
-    .await;
+    // The watch of a neighbour is a short lease, which only a full lookup renews.
+    let until_from_memory = async {
+        while status_from_memory(&laptop, numbered_hash(2)) != Some(404) {
+            assert!(miss(&laptop, numbered_hash(2)).await.is_some());
+            yield_now().await;
+        }
+    };
+    let answered = timeout(Duration::from_secs(60), until_from_memory).await;
+    assert!(answered.is_ok(), "no miss comes from memory");
 
     let (hash, announced) = holder.publish("main", 1, noise("tool", 10_000)).await;
     holder.cluster().member.notices.notify_watchers().await;
