@@ -8,7 +8,6 @@ use attic_node_core::api::token::{
     CacheRights, Rights, TokenCreateReply, TokenCreateRequest, TokenExchangeRequest,
     TokenInspectRequest, TokenReport, TokenRevoke, TokenView,
 };
-use attic_node_core::config::pasted_secrets;
 
 use crate::args::token::{TokenCommand, TokenCreateArgs, TokenRevokeArgs};
 use crate::context::Context;
@@ -75,7 +74,7 @@ fn read(given: String) -> Result<String> {
     if given != "-" {
         return secret::token(&given, "read token");
     }
-    let text = pasted_secrets::read_private(Path::new("-"))?;
+    let text = secret::read_private(Path::new("-"))?;
     secret::token(&text, "standard input")
 }
 
