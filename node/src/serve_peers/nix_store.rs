@@ -343,7 +343,7 @@ impl NixStoreProvider {
         };
         let current_tuner = |level_tuners: &ExpiringMap<NodeId, ZstdLevelTuner>| {
             let known = level_tuners.find(&piece.member, Instant::now());
-            known.copied().unwrap_or(initial_tuner)
+            known.unwrap_or(&initial_tuner).clone()
         };
         let level = current_tuner(&self.level_tuners.lock()).level();
         let Ok(frame) = compress(&piece.plain, level) else {

@@ -3,6 +3,7 @@
 
 use std::cell::RefCell;
 use std::io;
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use zstd::bulk::Compressor;
@@ -11,15 +12,15 @@ use zstd::bulk::Compressor;
 ///
 /// The *load* is the share of the time in which one of the member's pieces is being prepared or waits for a processor.
 /// Under a high load the link waits for the processor, and under a low load the processor waits for the link.
-#[derive(Clone, Copy)]
+#[derive(Clone)]
 pub(super) struct ZstdLevelTuner {
     /// An index into [`LEVELS`].
     step: usize,
-    /// The start of the current sample of the load. `busy_time` and `pieces` count from then.
+    /// The start of the current sample of the load. `busy` and `pieces` count from then.
     sample_started_at: Instant,
-    busy_time: Duration,
+    /// The periods in which pieces were being prepared, in order and without overlaps.
+    busy: Vec<Range<Instant>>,
     pieces: u32,
-    prepared_at: Instant,
 }
 
 impl ZstdLevelTuner {
@@ -36,9 +37,8 @@ impl ZstdLevelTuner {
         Self {
             step,
             sample_started_at: now,
-            busy_time: Duration::ZERO,
+            busy: Vec::new(),
             pieces: 0,
-            prepared_at: now,
         }
     }
 
@@ -48,16 +48,23 @@ impl ZstdLevelTuner {
 
     /// Records that a piece is ready to be sent, and adjusts the level at the end of a sample.
     pub(super) fn record_piece(&mut self, requested_at: Instant, now: Instant) {
-        if requested_at.saturating_duration_since(self.prepared_at) > PAUSE_MIN {
+        let last_end = self.busy.last().map(|period| period.end);
+        let idle_since = last_end.unwrap_or(self.sample_started_at);
+        if requested_at.saturating_duration_since(idle_since) > PAUSE_MIN {
             *self = Self::at_step(self.step, requested_at);
         }
-        // Requests come in bursts, and the time in which they overlap counts once.
-        self.busy_time += now.saturating_duration_since(requested_at.max(self.prepared_at));
-        self.prepared_at = now;
+        // A long piece may end after several short ones that began later, and then covers the gaps between them.
+        let mut start = requested_at.max(self.sample_started_at);
+        while let Some(overlapped) = self.busy.pop_if(|period| period.end >= start) {
+            start = start.min(overlapped.start);
+        }
+        self.busy.push(start..now);
         self.pieces += 1;
         let elapsed = now.saturating_duration_since(self.sample_started_at);
         if self.pieces >= SAMPLE_PIECES && elapsed >= SAMPLE_TIME {
-            let load = self.busy_time.as_secs_f64() / elapsed.as_secs_f64();
+            let periods = self.busy.iter();
+            let busy_time: Duration = periods.map(|period| period.end - period.start).sum();
+            let load = busy_time.as_secs_f64() / elapsed.as_secs_f64();
             *self = Self::at_step(self.step_for(load), now);
         }
     }
@@ -147,6 +154,19 @@ mod tests {
             now += Duration::from_millis(100);
         }
         assert_eq!(tuner.level(), 3);
+    }
+
+    #[test]
+    fn short_pieces_that_overtake_long_ones_do_not_hide_a_high_load() {
+        let mut now = Instant::now();
+        let mut tuner = ZstdLevelTuner::at_step(2, now);
+        let millis = Duration::from_millis;
+        for _ in 0..100 {
+            tuner.record_piece(now + millis(8), now + millis(9));
+            tuner.record_piece(now, now + millis(10));
+            now += millis(10);
+        }
+        assert_eq!(tuner.level(), 1);
     }
 
     #[test]
