@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use attic_p2p::ids::NodeId;
 use attic_p2p::link::{PROBE_INTERVAL, Reachability};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use crate::cluster::context::ClusterContext;
 use crate::cluster::network::request::ReadClock;
@@ -42,6 +42,16 @@ impl ClusterContext {
         // Only the link's record matters. The box keeps this rare request out of the size of every call's future.
         let _ = timeout(limit, Box::pin(self.call_prompt(node, ReadClock, None))).await;
         self.is_silent(node)
+    }
+
+    /// Waits until a member counts as silent. One that already does gets a moment to show that it is back.
+    pub(crate) async fn until_silent(&self, node: NodeId) {
+        loop {
+            sleep(self.prompt_reply_limit(node)).await;
+            if self.is_silent(node) {
+                return;
+            }
+        }
     }
 
     /// How long a command waits for a member that replies at once if it is there.

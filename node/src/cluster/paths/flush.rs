@@ -68,8 +68,14 @@ pub(crate) async fn is_log_unconfirmed(context: &ClusterContext) -> bool {
     let Some(peers) = connected_persistent_members(context) else {
         return false;
     };
+    // A member that has left an earlier request of the same command unanswered does not get the whole time again.
+    let all_silent = join_all(peers.iter().map(|&peer| context.until_silent(peer)));
     let confirmations = confirmations(context, peers, CONFIRM_TIMEOUT);
-    !confirmations.any(|has_log| async move { has_log }).await
+    tokio::select! {
+        biased;
+        is_confirmed = confirmations.any(|has_log| async move { has_log }) => !is_confirmed,
+        _ = all_silent => true,
+    }
 }
 
 /// Fetches the new log segments of the connected members. Returns false if the cluster has other members, but the
