@@ -10,8 +10,8 @@ use std::{fs, io};
 
 use attic_store::derivation::{named_outputs, split_outputs};
 use attic_store::narinfo::PathInfo;
-pub use attic_store::nix_store_reader::PathRegistration;
 use attic_store::nix_store_reader::{NixStoreReader, ValidPath};
+pub use attic_store::nix_store_reader::{PathRegistration, QueryExtent};
 use attic_store::store_path::{StoreDir, StorePath, StorePathError};
 use thiserror::Error;
 
@@ -108,14 +108,6 @@ pub struct LocalStore {
     pub(crate) state_dir: PathBuf,
 }
 
-/// Whether a query includes references.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum QueryExtent {
-    Paths,
-    /// The paths and all they refer to, directly or not.
-    Closure,
-}
-
 #[derive(Debug, Error)]
 pub enum NixError {
     /// The argument does not exist, or a link on the way to it is broken.
@@ -161,12 +153,16 @@ impl NixStoreReader for LocalStore {
         self.read_referrers(paths)
     }
 
-    fn closure(&self, paths: &BTreeSet<StorePath>) -> Result<Vec<ValidPath>, NixError> {
+    fn valid_paths(
+        &self,
+        paths: &BTreeSet<StorePath>,
+        extent: QueryExtent,
+    ) -> Result<Vec<ValidPath>, NixError> {
         // Missing paths are dropped first, since an invalid path would cost two more runs of Nix.
         let mut paths = paths.clone();
         paths.retain(|path| fs::symlink_metadata(self.location(path)).is_ok());
-        let closure = self.query(&paths, QueryExtent::Closure)?;
-        Ok(closure.paths.into_iter().map(ValidPath::from).collect())
+        let found = self.query(&paths, extent)?;
+        Ok(found.paths.into_iter().map(ValidPath::from).collect())
     }
 }
 
@@ -242,10 +238,8 @@ impl LocalStore {
         paths: &BTreeSet<StorePath>,
         extent: QueryExtent,
     ) -> Result<Closure, NixError> {
-        if extent == QueryExtent::Closure
-            && let Some(closure) = self.closure_in_database(paths)
-        {
-            return Ok(closure);
+        if let Some(found) = self.paths_in_database(paths, extent) {
+            return Ok(found);
         }
         let refusal = match self.query_valid(paths, extent) {
             Err(refusal @ (NixError::Invalid(_) | NixError::Command(..))) => refusal,

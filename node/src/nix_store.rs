@@ -33,7 +33,7 @@ use crate::nix_store::scan::ScanState;
 use crate::nix_store::shared_builds::SharedBuildFilter;
 use crate::nix_store::switch::SharingSwitch;
 use crate::sys::clock::unix_now;
-use attic_store::nix_store_reader::{NixStoreReader, PathRegistration, ValidPath};
+use attic_store::nix_store_reader::{NixStoreReader, PathRegistration, QueryExtent, ValidPath};
 
 pub(crate) mod archive;
 mod build_count;
@@ -387,7 +387,10 @@ impl LocalNixStore {
     /// The paths and all that they refer to. `None` unless all of them are valid.
     pub(crate) fn closure(&self, paths: &[StorePath]) -> Option<Vec<PathInfo>> {
         let roots: BTreeSet<StorePath> = paths.iter().cloned().collect();
-        let closure = self.catalog.closure(&roots).ok()?;
+        let closure = self
+            .catalog
+            .valid_paths(&roots, QueryExtent::Closure)
+            .ok()?;
         let closure: Vec<PathInfo> = closure.into_iter().map(|valid| valid.info).collect();
         let valid: BTreeSet<&StorePath> = closure.iter().map(|info| &info.path).collect();
         let references = closure.iter().flat_map(|info| &info.references);

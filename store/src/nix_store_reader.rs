@@ -23,6 +23,14 @@ pub struct ValidPath {
     pub registration: PathRegistration,
 }
 
+/// Whether a query includes references.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum QueryExtent {
+    Paths,
+    /// The paths and all they refer to, directly or not.
+    Closure,
+}
+
 /// Reads derivations and valid paths from the Nix store in which the builds were made. Its methods block.
 pub trait NixStoreReader {
     /// The store cannot be read.
@@ -46,8 +54,12 @@ pub trait NixStoreReader {
     /// The valid paths that refer to one of these.
     fn referrers(&self, paths: &BTreeSet<StorePath>) -> Result<BTreeSet<StorePath>, Self::Error>;
 
-    /// The valid paths among these, and all that they refer to.
-    fn closure(&self, paths: &BTreeSet<StorePath>) -> Result<Vec<ValidPath>, Self::Error>;
+    /// Looks paths up, and leaves out those that are not valid.
+    fn valid_paths(
+        &self,
+        paths: &BTreeSet<StorePath>,
+        extent: QueryExtent,
+    ) -> Result<Vec<ValidPath>, Self::Error>;
 }
 
 impl ValidPath {

@@ -64,7 +64,8 @@ pub(super) fn no_package_reason(derivation: &StorePath) -> Option<NoPackageReaso
 
 /// Whether this machine has the path from some cache.
 pub(super) fn is_fetched_here(path: &StorePath) -> bool {
-    let closure = LocalStore::assumed().closure(&BTreeSet::from([path.clone()]));
+    let closure =
+        LocalStore::assumed().valid_paths(&BTreeSet::from([path.clone()]), QueryExtent::Closure);
     let mut paths = closure.into_iter().flatten();
     paths.any(|valid| valid.info.path == *path && valid.is_fetched_with_key(|_| true))
 }
@@ -98,7 +99,8 @@ pub(super) fn why_kept_here(
         (Some(origin), _) => {
             let why = gatherer.explain_kept(0, origin);
             let origin = &gatherer.inputs.paths[origin];
-            let closure = store.closure(&BTreeSet::from([path.clone()]))?;
+            let closure =
+                store.valid_paths(&BTreeSet::from([path.clone()]), QueryExtent::Closure)?;
             let is_reference =
                 origin.path != *path && closure.iter().any(|valid| valid.info.path == origin.path);
             Some(KeptHere {

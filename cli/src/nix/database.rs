@@ -2,20 +2,26 @@
 
 use std::collections::BTreeSet;
 
-use attic_node_core::nix_store::database::{read_closure, read_referrers};
+use attic_node_core::nix_store::database::{read_referrers, read_valid_paths};
 use attic_store::StorePath;
 
 use super::program::nix_command;
-use super::{ARGUMENTS_MAX, Closure, LocalPath, LocalStore, NixError, parse_paths, run};
+use super::{
+    ARGUMENTS_MAX, Closure, LocalPath, LocalStore, NixError, QueryExtent, parse_paths, run,
+};
 
 impl LocalStore {
     /// `None` if the store is not local, or if the database cannot be read, changes meanwhile, has unknown columns or
     /// is missing one of the paths.
-    pub(super) fn closure_in_database(&self, named: &BTreeSet<StorePath>) -> Option<Closure> {
+    pub(super) fn paths_in_database(
+        &self,
+        named: &BTreeSet<StorePath>,
+        extent: QueryExtent,
+    ) -> Option<Closure> {
         if !self.is_local {
             return None;
         }
-        let valid = read_closure(&self.state_dir.join("db/db.sqlite"), named)?;
+        let valid = read_valid_paths(&self.state_dir.join("db/db.sqlite"), named, extent)?;
         let local = |path| self.local_path(path, named);
         let mut paths: Vec<LocalPath> = valid.into_iter().map(local).collect();
         if paths.iter().filter(|path| path.is_named).count() < named.len() {

@@ -12,12 +12,12 @@ use rusqlite::Connection;
 
 use crate::nix_store::daemon::NixDaemon;
 use crate::nix_store::database;
-use crate::nix_store::entry::{CatalogEntry, FullCatalogEntry, closure, parse_store_path};
+use crate::nix_store::entry::{CatalogEntry, FullCatalogEntry, find_valid, parse_store_path};
 use crate::nix_store::session::DaemonSession;
 use crate::sys::log::chain;
 use crate::sys::sqlite;
 use crate::sys::stamp::FileStamp;
-use attic_store::nix_store_reader::{NixStoreReader, ValidPath};
+use attic_store::nix_store_reader::{NixStoreReader, QueryExtent, ValidPath};
 
 pub(super) struct ValidPathCatalog {
     root: PathBuf,
@@ -81,8 +81,12 @@ impl NixStoreReader for ValidPathCatalog {
         Ok(referrers)
     }
 
-    fn closure(&self, paths: &BTreeSet<StorePath>) -> io::Result<Vec<ValidPath>> {
-        closure(paths, |hashes| self.find_all(hashes))
+    fn valid_paths(
+        &self,
+        paths: &BTreeSet<StorePath>,
+        extent: QueryExtent,
+    ) -> io::Result<Vec<ValidPath>> {
+        find_valid(paths, extent, |hashes| self.find_all(hashes))
     }
 }
 

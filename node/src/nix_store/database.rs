@@ -10,14 +10,18 @@ use std::path::Path;
 use attic_store::{StorePath, StorePathHash};
 use rusqlite::{Connection, OptionalExtension, Result, Row};
 
-use crate::nix_store::entry::{CatalogEntry, FullCatalogEntry, closure};
+use crate::nix_store::entry::{CatalogEntry, FullCatalogEntry, find_valid};
 use crate::sys::sqlite;
 use crate::sys::stamp::FileStamp;
-use attic_store::nix_store_reader::ValidPath;
+use attic_store::nix_store_reader::{QueryExtent, ValidPath};
 
-/// The valid paths among these and all that they refer to. Returns `None` if the file cannot be read, or has columns
+/// Looks paths up, and leaves out those that are not valid. Returns `None` if the file cannot be read, or has columns
 /// that this code does not know. The caller should then run Nix instead. Blocks on the disk.
-pub fn read_closure(file: &Path, paths: &BTreeSet<StorePath>) -> Option<Vec<ValidPath>> {
+pub fn read_valid_paths(
+    file: &Path,
+    paths: &BTreeSet<StorePath>,
+    extent: QueryExtent,
+) -> Option<Vec<ValidPath>> {
     read_consistently(file, |database| {
         let all = database.prepare("SELECT * FROM ValidPaths").ok()?;
         // Determinate Nix adds a column that says where a path came from. A push would lose it if it read only ours.
@@ -25,11 +29,11 @@ pub fn read_closure(file: &Path, paths: &BTreeSet<StorePath>) -> Option<Vec<Vali
             return None;
         }
         let find_all = |hashes: &[StorePathHash]| find(database, hashes).map_err(io::Error::other);
-        closure(paths, find_all).ok()
+        find_valid(paths, extent, find_all).ok()
     })
 }
 
-/// Like [`read_closure`], but returns the paths that refer to one of these. All paths include the store directory.
+/// Like [`read_valid_paths`], but returns the paths that refer to one of these. All paths include the store directory.
 pub fn read_referrers(file: &Path, paths: &[String]) -> Option<Vec<String>> {
     read_consistently(file, |database| {
         let mut found = Vec::new();

@@ -5,7 +5,7 @@ use std::{io, mem};
 
 use attic_store::{PathInfo, StoreDir, StorePath, StorePathHash};
 
-use attic_store::nix_store_reader::{PathRegistration, ValidPath};
+use attic_store::nix_store_reader::{PathRegistration, QueryExtent, ValidPath};
 
 /// The fields that decide whether a path is offered to other members. A scan of the entire store reads only these.
 #[derive(Clone, Debug, Default)]
@@ -69,25 +69,68 @@ impl FullCatalogEntry {
     }
 }
 
-/// The valid paths among these, and all that they refer to.
-pub(super) fn closure(
+/// Looks paths up with `find_all`, one level of references at a time.
+pub(super) fn find_valid(
     paths: &BTreeSet<StorePath>,
+    extent: QueryExtent,
     find_all: impl Fn(&[StorePathHash]) -> io::Result<Vec<FullCatalogEntry>>,
 ) -> io::Result<Vec<ValidPath>> {
     let mut seen: BTreeSet<StorePathHash> = paths.iter().map(|path| *path.hash()).collect();
     let mut next: Vec<StorePathHash> = seen.iter().copied().collect();
-    let mut closure = Vec::new();
+    let mut found = Vec::new();
     while !next.is_empty() {
         for details in find_all(&mem::take(&mut next))? {
             let valid = details.to_valid().ok_or(io::ErrorKind::InvalidData)?;
-            let references = valid.info.references.iter().map(|path| *path.hash());
-            next.extend(references.filter(|hash| seen.insert(*hash)));
-            closure.push(valid);
+            if extent == QueryExtent::Closure {
+                let references = valid.info.references.iter().map(|path| *path.hash());
+                next.extend(references.filter(|hash| seen.insert(*hash)));
+            }
+            found.push(valid);
         }
     }
-    Ok(closure)
+    Ok(found)
 }
 
 pub(super) fn parse_store_path(full: &str) -> Option<StorePath> {
     StorePath::parse_full(&StoreDir::default(), full).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+
+    use attic_store::NarHash;
+
+    use super::*;
+
+    #[test]
+    fn references_are_read_only_for_a_closure() {
+        let full = |number: u32| format!("/nix/store/{number:032}-link");
+        // Each path of a chain refers to the one with the next lower number.
+        let entry = |hash: &StorePathHash| {
+            let number: u32 = hash.to_string().parse().unwrap();
+            FullCatalogEntry {
+                entry: CatalogEntry {
+                    path: full(number),
+                    built_here: true,
+                    signatures: String::new(),
+                    content_address: String::new(),
+                },
+                nar_hash: NarHash::of(b"").to_string(),
+                nar_size: 0,
+                deriver: String::new(),
+                references: number.checked_sub(1).map(full).into_iter().collect(),
+                registered_at: 0,
+            }
+        };
+        let top = BTreeSet::from([parse_store_path(&full(9)).unwrap()]);
+        for (extent, count) in [(QueryExtent::Paths, 1), (QueryExtent::Closure, 10)] {
+            let reads = Cell::new(0);
+            let found = find_valid(&top, extent, |hashes| {
+                reads.update(|reads| reads + hashes.len());
+                Ok(hashes.iter().map(entry).collect())
+            });
+            assert_eq!((found.unwrap().len(), reads.get()), (count, count));
+        }
+    }
 }

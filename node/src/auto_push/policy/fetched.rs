@@ -6,7 +6,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 
-use attic_store::nix_store_reader::{NixStoreReader, ValidPath};
+use attic_store::nix_store_reader::{NixStoreReader, QueryExtent, ValidPath};
 use attic_store::{NarHash, PathInfo, StorePath};
 use url::Url;
 
@@ -80,11 +80,10 @@ impl FetchedPathRecords {
         if inputs.is_empty() {
             return;
         }
-        let closure = store.closure(&inputs.keys().cloned().collect());
-        let mut direct = closure.unwrap_or_default();
+        let direct = store.valid_paths(&inputs.into_keys().collect(), QueryExtent::Paths);
+        let mut direct = direct.unwrap_or_default();
         direct.retain(|valid| {
-            inputs.contains_key(&valid.info.path)
-                && !valid.registration.is_ultimate
+            !valid.registration.is_ultimate
                 && !valid.is_fetched_with_key(|name| host_of_key(name) == "cache.nixos.org")
         });
         if direct.is_empty() {

@@ -13,7 +13,7 @@ use crate::api::path_filter::UpstreamKeys;
 use crate::auto_push::policy::attributes::PathAttributes;
 use crate::auto_push::queue::DirectInputs;
 use attic_store::derivation::{inputs, named_outputs, prefers_local, sources};
-use attic_store::nix_store_reader::{NixStoreReader, ValidPath};
+use attic_store::nix_store_reader::{NixStoreReader, QueryExtent, ValidPath};
 
 /// A path of a push, or one that it was made with.
 #[derive(Debug)]
@@ -209,7 +209,7 @@ impl InputGraph {
         if new.is_empty() {
             return Ok(());
         }
-        let valid = store.closure(&new)?;
+        let valid = store.valid_paths(&new, QueryExtent::Closure)?;
         self.known.extend(new.into_iter().map(|path| (path, None)));
         for valid in valid {
             self.known
@@ -310,7 +310,11 @@ mod tests {
             Ok(BTreeSet::new())
         }
 
-        fn closure(&self, _: &BTreeSet<StorePath>) -> Result<Vec<ValidPath>, !> {
+        fn valid_paths(
+            &self,
+            _: &BTreeSet<StorePath>,
+            _: QueryExtent,
+        ) -> Result<Vec<ValidPath>, !> {
             Ok(self.valid.values().cloned().collect())
         }
     }

@@ -14,7 +14,7 @@ use crate::auto_push::policy::attributes::NoPackageReason;
 use attic_store::derivation::{
     fixed_output_path, inputs, named_outputs, prefers_local, sources, src_values,
 };
-use attic_store::nix_store_reader::{NixStoreReader, ValidPath};
+use attic_store::nix_store_reader::{NixStoreReader, QueryExtent, ValidPath};
 
 /// Checks the derivations of one store, and remembers what it has read there.
 pub(super) struct PackageDetector<'a, S> {
@@ -147,9 +147,8 @@ impl<'a, S: NixStoreReader> PackageDetector<'a, S> {
     fn query(&mut self, path: &StorePath) -> Option<Arc<ValidPath>> {
         let store = self.store;
         let found = self.known.entry(path.clone()).or_insert_with(|| {
-            let closure = store.closure(&BTreeSet::from([path.clone()])).ok()?;
-            let valid = closure.into_iter().find(|valid| valid.info.path == *path);
-            valid.map(Arc::new)
+            let valid = store.valid_paths(&BTreeSet::from([path.clone()]), QueryExtent::Paths);
+            valid.ok()?.pop().map(Arc::new)
         });
         found.clone()
     }
