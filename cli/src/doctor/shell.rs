@@ -64,10 +64,10 @@ pub(super) fn no_package_reason(derivation: &StorePath) -> Option<NoPackageReaso
 
 /// Whether this machine has the path from some cache.
 pub(super) fn is_fetched_here(path: &StorePath) -> bool {
-    let closure =
-        LocalStore::assumed().valid_paths(&BTreeSet::from([path.clone()]), QueryExtent::Closure);
-    let mut paths = closure.into_iter().flatten();
-    paths.any(|valid| valid.info.path == *path && valid.is_fetched_with_key(|_| true))
+    let found =
+        LocalStore::assumed().valid_paths(&BTreeSet::from([path.clone()]), QueryExtent::Paths);
+    let mut paths = found.into_iter().flatten();
+    paths.any(|valid| valid.is_fetched_with_key(|_| true))
 }
 
 pub(super) struct KeptHere {
