@@ -407,7 +407,7 @@ impl PerRunQueues {
         let mut missing = own.intersection(&queued).count() as u64;
         // A path has also left the queue if Nix has collected it before its push.
         let store = &pusher.evaluator.store;
-        for path in store.query(&(own - &queued), QueryExtent::Closure)?.invalid {
+        for path in store.query(&(own - &queued), QueryExtent::Paths)?.invalid {
             if !pusher.is_cached(&path).await {
                 ui.note(format_args!("not pushed, and gone from the store: {path}"));
                 missing += 1;
