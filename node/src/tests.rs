@@ -52,6 +52,7 @@ mod secrecy;
 mod signing;
 mod small_nars;
 mod start;
+mod stop;
 mod tokens;
 mod vouched;
 mod world;

@@ -8,6 +8,7 @@
 //! - `requester` requests promises from members, and `responder` gives them. `attachments` copies build logs.
 //! - `eviction` decides which paths this node may drop.
 //! - `handover` frees a full node, `leave` a departing one, and `pulled` the temporary node of a CI job.
+//! - `stop` has members copy the latest pushes before a shutdown.
 
 use std::sync::Arc;
 
@@ -29,12 +30,13 @@ pub(crate) mod lost;
 mod monitor;
 pub(crate) mod pulled;
 mod queue_worker;
-pub(crate) mod repair;
+mod repair;
 mod requester;
 pub(crate) mod responder;
 mod scans;
 mod schedule;
 pub(crate) mod shortfalls;
+pub(crate) mod stop;
 mod sweep;
 
 pub(crate) fn start_workers(

@@ -31,8 +31,8 @@ use crate::jobs::context::JobContext;
 use crate::jobs::copies;
 use crate::jobs::copies::attachments::AttachmentCopier;
 use crate::jobs::copies::leave::hand_over_attachments;
-use crate::jobs::copies::repair::CopyRepairer;
 use crate::jobs::copies::responder::PromiseResponder;
+use crate::jobs::copies::stop::StopHandover;
 use crate::jobs::member;
 use crate::serve_peers::bucket::BucketNarOffers;
 use crate::serve_peers::chunks::{ChunkServerHandle, ChunkServerParts};
@@ -210,14 +210,14 @@ impl Cluster {
     /// logs. Reads of paths that are not stored here are noted only in memory, so they are written to the log first.
     pub(crate) async fn hand_over_pushes(&self, jobs: &Arc<JobContext>) {
         self.context.is_stopping.store(true, Ordering::Relaxed);
-        let repair = CopyRepairer::new(&self.member, &self.promiser);
+        let mut handover = StopHandover::new(&self.member, &self.promiser);
         let ClusterContext {
             local, exchange, ..
         } = &self.context;
         let _ = timeout(STOP_HANDOVER_MAX, async {
             let announce = |member: &Member| member.retention.announce_unstored_uses();
             log_failure(self.member.blocking(announce).await);
-            repair.hand_over_pushes().await;
+            handover.run().await;
             if local.config.cluster.replicas > 1 && !self.context.connected().is_empty() {
                 // Uploaded build logs and realisations can be copied only once they are linked to their paths.
                 log_failure(attach_uploads(jobs).await);
@@ -229,7 +229,13 @@ impl Cluster {
         if let Some(keeper) = self.keeper() {
             keeper.backlog.finish().await;
         }
-        repair.warn_of_sole_pushes().await;
+        let paths = handover.count_sole_paths().await;
+        if paths > 0 {
+            tracing::warn!(
+                paths,
+                "pushed paths are stored only on this node: other members cannot fetch them until it is back"
+            );
+        }
     }
 
     pub(crate) async fn stop(&self) {

@@ -227,11 +227,15 @@ impl PromiseSearch {
         self.replies.values().any(|given| *given == reply)
     }
 
+    /// Returns the members that have promised the version in their reply.
+    pub fn confirmed_by(&self) -> impl Iterator<Item = NodeId> {
+        let replies = self.replies.iter();
+        replies.filter_map(|(node, reply)| (*reply == KeepReply::Promised).then_some(*node))
+    }
+
     /// Returns the number of promises that count, including the unconfirmed ones that the search relies on.
     pub fn count_promises(&self) -> usize {
-        let replies = self.replies.values();
-        let confirmed = replies.filter(|given| **given == KeepReply::Promised);
-        self.relied_on + confirmed.count()
+        self.relied_on + self.confirmed_by().count()
     }
 
     /// Returns whether the path has all the copies that were sought.

@@ -19,16 +19,15 @@ use crate::cluster::log_writer::HasLogWriter;
 use crate::cluster::member::Member;
 use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::network::query::HASHES_MAX;
-use crate::cluster::paths::flush::flush;
 use crate::cluster::paths::promises::shortage::StuckRepairs;
 use crate::cluster::provenance::is_upstream;
 use crate::jobs::copies::requester::PromiseRequester;
 use crate::jobs::copies::responder::PromiseResponder;
-use crate::jobs::copies::shortfalls::{PathsByCache, scan_shortfalls};
+use crate::jobs::copies::shortfalls::PathsByCache;
 
 /// Runs repairs. The replication monitor starts one after it has counted copies, and a stopping node runs a short one.
 #[derive(Clone)]
-pub(crate) struct CopyRepairer {
+pub(super) struct CopyRepairer {
     member: Arc<Member>,
     responder: Arc<PromiseResponder>,
 }
@@ -42,7 +41,7 @@ pub(super) struct RepairResult {
 }
 
 impl CopyRepairer {
-    pub(crate) fn new(member: &Arc<Member>, responder: &Arc<PromiseResponder>) -> Self {
+    pub(super) fn new(member: &Arc<Member>, responder: &Arc<PromiseResponder>) -> Self {
         Self {
             member: Arc::clone(member),
             responder: Arc::clone(responder),
@@ -64,7 +63,9 @@ impl CopyRepairer {
             let yields = clients.is_active(requests) && is_long;
             let len_max = if yields { YIELDING_LEN } else { HASHES_MAX };
             let (batch, rest) = hashes.split_at(hashes.len().min(len_max));
-            if self.request(id, &requester, batch, &mut result.stuck).await {
+            let searches = self.request(id, &requester, batch).await;
+            self.count_stuck(id, &searches, &mut result.stuck).await;
+            if is_in_transfer(&searches) {
                 result.is_in_transfer = true;
                 if yields {
                     sleep(YIELDING_PAUSE).await;
@@ -78,19 +79,18 @@ impl CopyRepairer {
         result
     }
 
-    fn requester(&self, id: CacheId) -> PromiseRequester {
+    pub(super) fn requester(&self, id: CacheId) -> PromiseRequester {
         PromiseRequester::new(&self.member, &self.responder, id, SearchGoal::Repair)
     }
 
     /// Requests copies of the paths that still need them according to the planner. Its other actions are left to
-    /// another job. Returns whether a member is fetching any path.
-    async fn request(
+    /// another job. Returns the members' replies for each version.
+    pub(super) async fn request(
         &self,
         id: CacheId,
         requester: &PromiseRequester,
         hashes: &[StorePathHash],
-        stuck: &mut StuckRepairs,
-    ) -> bool {
+    ) -> Vec<(PathVersion, PromiseSearch)> {
         let hashes = hashes.to_vec();
         let planned = self
             .member
@@ -101,13 +101,11 @@ impl CopyRepairer {
                 versions.push(PathVersion { hash, nar });
             }
         }
-        let mut is_in_transfer = false;
+        let mut searches = Vec::new();
         for versions in versions.chunks(HASHES_MAX) {
-            let searches = requester.search(versions).await;
-            is_in_transfer |= searches.iter().any(|search| search.has(KeepReply::Working));
-            self.count_stuck(id, versions, &searches, stuck).await;
+            searches.extend(requester.search(versions).await);
         }
-        is_in_transfer
+        versions.into_iter().zip(searches).collect()
     }
 
     /// Adds two counts to `stuck`, which `attic-node status` reports: the paths that the searches have left with one
@@ -115,14 +113,13 @@ impl CopyRepairer {
     async fn count_stuck(
         &self,
         id: CacheId,
-        versions: &[PathVersion],
-        searches: &[PromiseSearch],
+        searches: &[(PathVersion, PromiseSearch)],
         stuck: &mut StuckRepairs,
     ) {
         let keeps_all = self.member.context.local.config.cluster.copies == CopyPolicy::All;
         let mut single_copy = Vec::new();
         let mut without_capacity = Vec::new();
-        for (version, search) in versions.iter().zip(searches) {
+        for (version, search) in searches {
             if keeps_all && search.reply_of(self.member.context.me) == Some(KeepReply::NoCapacity) {
                 without_capacity.push(version.hash);
             }
@@ -173,60 +170,13 @@ impl CopyRepairer {
         stuck.single_copy += single_copy as u64;
         stuck.without_capacity += without_capacity as u64;
     }
-
-    /// Announces the latest pushes before a stop, and has members copy the sole paths. The caller limits the time.
-    pub(crate) async fn hand_over_pushes(&self) {
-        let context = &self.member.context;
-        flush(context).await;
-        while !context.network.peers().is_empty() {
-            let mut is_in_transfer = false;
-            for (id, hashes) in self.member.blocking(sole_paths).await {
-                let requester = self.requester(id);
-                let mut stuck = StuckRepairs::default();
-                is_in_transfer |= self.request(id, &requester, &hashes, &mut stuck).await;
-            }
-            if !is_in_transfer {
-                return;
-            }
-            sleep(STOP_PAUSE).await;
-        }
-    }
-
-    /// Logs an estimate of the number of sole paths. If their list is cut off at `SOLE_MAX`, all paths with too few
-    /// copies are counted instead. The list omits unannounced pushes, so their number is a lower bound as well.
-    pub(crate) async fn warn_of_sole_pushes(&self) {
-        let context = &self.member.context;
-        let sole = self.member.blocking(sole_paths).await;
-        let mut paths = sole.values().flatten().count() as u64;
-        if paths >= SOLE_MAX as u64 {
-            paths = paths.max(self.member.shortage.under_replicated().paths);
-        }
-        if context.local.config.cluster.replicas > 1 && !context.view.is_only_member() {
-            paths = paths.max(self.member.announcer.count_pending() as u64);
-        }
-        if paths > 0 {
-            tracing::warn!(
-                paths,
-                "pushed paths are stored only on this node: other members cannot fetch them until it is back"
-            );
-        }
-    }
 }
 
-/// Lists up to [`SOLE_MAX`] *sole* paths: those that have too few copies, and none on a peer or in the bucket. Blocks.
-fn sole_paths(member: &Member) -> PathsByCache {
-    let view = &member.context.view;
-    let mut paths = PathsByCache::new();
-    if view.is_only_member() {
-        return paths;
-    }
-    let sole = scan_shortfalls(&member.context)
-        .filter(|found| found.is_sole_copy() && !view.is_durable(found.cache, found.version.hash));
-    for found in sole.take(SOLE_MAX) {
-        let hashes = paths.entry(found.cache).or_default();
-        hashes.push(found.version.hash);
-    }
-    paths
+/// Returns whether a member is fetching any of the versions.
+pub(super) fn is_in_transfer(searches: &[(PathVersion, PromiseSearch)]) -> bool {
+    searches
+        .iter()
+        .any(|(_, search)| search.has(KeepReply::Working))
 }
 
 /// Clients count as active for a second after the total number of their requests has changed.
@@ -247,9 +197,6 @@ impl ClientActivityDetector {
     }
 }
 
-/// A stopping node has other members fetch its sole paths, and has no time for more than this many.
-const SOLE_MAX: usize = 4096;
-const STOP_PAUSE: Duration = Duration::from_millis(100);
 /// While clients use the node, a long repair requests only this many copies after each pause.
 const YIELDING_LEN: usize = 4;
 const YIELDING_PAUSE: Duration = Duration::from_millis(30);
