@@ -16,7 +16,8 @@ use crate::fetch::download::error::DownloadError;
 use crate::fetch::download::reader::DownloadReader;
 use crate::fetch::download::spec::{DownloadPurpose, NarEncoding};
 use crate::tests::world::{
-    ServingMode, TestPeer, generous_deadline, noise, read, until, wait_for_sources,
+    ServingMode, TestPeer, generous_deadline, noise, read, simulate_fast_transfer, slow_down,
+    until, wait_for_sources,
 };
 
 mod adversaries;
@@ -120,6 +121,25 @@ async fn local_chunks_are_not_fetched() {
     until("over", || client.stats().running == 0).await;
     let arrived = client.fetcher.chunks.totals().arrived;
     assert!(arrived < 3 << 20, "{arrived}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_nix_store_is_searched_only_if_the_link_is_slow() {
+    let (client, holders, first) =
+        client_and_holders(&noise("first", 8 << 20), vec![ServingMode::Honestly]).await;
+    let holder = &holders[0];
+    let second = holder.import(&noise("second", 8 << 20));
+    client.holders.add(&second, holder);
+    let searches = || client.holders.nix_store_searches.load(Ordering::Relaxed);
+    until("the link", || !client.network.peers().is_empty()).await;
+
+    slow_down(&client.exchange, holder.node);
+    client.fetch(&first).await.unwrap();
+    assert_eq!(searches(), 1);
+
+    let _transfer = simulate_fast_transfer(&client, holder);
+    client.fetch(&second).await.unwrap();
+    assert_eq!(searches(), 1);
 }
 
 /// If local chunks may not be reused, the whole NAR is fetched, and only chunks received from peers are served.

@@ -1,14 +1,9 @@
 //! Tests small NARs, which are transferred complete in reply to a single request.
 
-use std::time::{Duration, Instant};
-
-use attic_p2p::link_speed::TransferSample;
 use futures::future::{join, join_all};
-use tokio::time::interval;
-use tokio_util::task::AbortOnDropHandle;
 
 use crate::cluster::exchange::BanCause;
-use crate::tests::world::{ServingMode, TestPeer, noise, until};
+use crate::tests::world::{ServingMode, TestPeer, noise, simulate_fast_transfer, until};
 use crate::tests::{adversaries, client_and_holders};
 
 #[tokio::test(flavor = "multi_thread")]
@@ -46,26 +41,6 @@ async fn the_sender_of_a_wrong_small_nar_is_banned_and_replaced() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_wrong_frame_after_accepted_ones_does_not_fail_the_download() {
     assert_wrong_sender_is_replaced(2_000_000).await;
-}
-
-/// Has the client measure fast arrivals from the holder, until the returned handle is dropped.
-fn simulate_fast_transfer(client: &TestPeer, holder: &TestPeer) -> AbortOnDropHandle<()> {
-    let link = client.network.link(holder.node);
-    let measure = move || {
-        link.measure(TransferSample {
-            len: 1 << 30,
-            is_delta: false,
-            requested_at: Instant::now(),
-        });
-    };
-    measure();
-    AbortOnDropHandle::new(tokio::spawn(async move {
-        let mut ticks = interval(Duration::from_millis(10));
-        loop {
-            ticks.tick().await;
-            measure();
-        }
-    }))
 }
 
 async fn assert_wrong_sender_is_replaced(len: usize) {

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::num::NonZeroU64;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
 use attic_p2p::bulk::BulkStream;
@@ -16,13 +16,16 @@ use attic_p2p::network::{NetworkHandle, NetworkOptions};
 use attic_p2p::transport::gate::{AdmissionGate, GateResponse, RefusalReason};
 use attic_p2p::wire::{ChunkedNarId, DeltaBaseName};
 pub(super) use attic_store::seed::noise;
-use attic_store::{Lease, NarHash, PathInfo, Store, StoreOptions, StorePath, StorePathHash};
+use attic_store::{
+    ChunkId, Lease, NarHash, PathInfo, Store, StoreOptions, StorePath, StorePathHash,
+};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tempfile::TempDir;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, interval, sleep, timeout};
+use tokio_util::task::AbortOnDropHandle;
 
 use crate::caches::announced_nar::AnnouncedNar;
 use crate::caches::samples::nar_of_file;
@@ -348,6 +351,7 @@ pub(super) struct ListedHolders {
     pub(super) base: Mutex<Option<DeltaDecoder>>,
     /// Forbids reuse of local chunks.
     pub(super) is_strict: AtomicBool,
+    pub(super) nix_store_searches: AtomicU32,
 }
 
 impl ListedHolders {
@@ -373,6 +377,10 @@ impl HolderLookup for ListedHolders {
 
     fn may_reuse(&self, _: &AnnouncedNar) -> bool {
         !self.is_strict.load(Ordering::Relaxed)
+    }
+
+    fn seed(&self, _: &AnnouncedNar, _: &Lease, _: &[ChunkId]) {
+        self.nix_store_searches.fetch_add(1, Ordering::Relaxed);
     }
 
     fn find_delta_base(
@@ -409,6 +417,29 @@ pub(super) fn slow_down(exchange: &ChunkExchange, peer: NodeId) {
     link.speed(std::time::Instant::now(), Duration::ZERO);
     link.measure(sample);
     assert!(exchange.is_slow(&peer));
+}
+
+/// Has the client measure fast arrivals from the holder, until the returned handle is dropped.
+pub(super) fn simulate_fast_transfer(
+    client: &TestPeer,
+    holder: &TestPeer,
+) -> AbortOnDropHandle<()> {
+    let link = client.network.link(holder.node);
+    let measure = move || {
+        link.measure(TransferSample {
+            len: 1 << 30,
+            is_delta: false,
+            requested_at: std::time::Instant::now(),
+        });
+    };
+    measure();
+    AbortOnDropHandle::new(tokio::spawn(async move {
+        let mut ticks = interval(Duration::from_millis(10));
+        loop {
+            ticks.tick().await;
+            measure();
+        }
+    }))
 }
 
 /// Permission for all, or for none.

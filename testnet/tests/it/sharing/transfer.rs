@@ -233,7 +233,7 @@ fn a_push_and_a_slow_download_take_chunks_from_an_older_build() {
 }
 
 #[test]
-fn the_nix_store_is_searched_only_once_the_link_turns_out_to_be_slow() {
+fn the_nix_store_is_searched_once_the_link_turns_slow() {
     let mut sharing = SharingCluster::unjoined(&[LONG_DEADLINE; 3]);
     sharing.nodes.make_wireless(1);
     sharing.nodes = sharing.nodes.join_all();
@@ -247,17 +247,8 @@ fn the_nix_store_is_searched_only_once_the_link_turns_out_to_be_slow() {
     sharing.await_status(2, |status| status.offer.paths == 2);
     sharing.nodes[0].push(&updates).succeeds();
     sharing.nodes.wait_listed(2);
-    // A link with a round trip of 5 ms counts as slow until it is measured, and a busy processor delays the first pings.
-    let holder = sharing.nodes[0].id();
-    until("a quick ping over the cable", || {
-        let peer = sharing.nodes.peer(2, &holder);
-        peer.and_then(|peer| peer.rtt_ms)
-            .is_some_and(|rtt| rtt < 5.0)
-    });
-
+    // This measures the link while it is still fast.
     sharing.nodes[2].read_complete(&updates[0]);
-    // A search before the first chunk would have found them all.
-    assert!(sharing.status(2).reused_bytes < len as u64);
 
     // This holder is not asked for chunks, so its link stays unmeasured.
     for path in [&updates[1], &random_path("last-in-the-log", 1000)] {
