@@ -13,6 +13,7 @@ use attic_store::{PathInfo, StorePathHash};
 use bytes::Bytes;
 use hyper::{Method, Request, Response};
 use serde_json::{Value, json};
+use tokio::sync::OwnedSemaphorePermit;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -25,6 +26,7 @@ use crate::cluster::network::path_version::PathVersion;
 use crate::cluster::network::query::{KeepPathsRequest, PeerQuery};
 use crate::directory::events::{ClusterEvent, ClusterEvents, EventSubscription};
 use crate::fetch::download::spec::DownloadPurpose;
+use crate::fetch::download::table::COPIES_MAX;
 use crate::fetch::source::chunks::holders::HolderLookup;
 use crate::http::body::Body;
 use crate::http::state::HttpServer;
@@ -155,6 +157,12 @@ impl TestMember {
         let cluster = self.cluster();
         let mut replica = cluster.context.view.replica();
         replica.log_mut().disk.reserve.free_min = if is_full { u64::MAX } else { 0 };
+    }
+
+    /// Keeps copies from starting until the result is dropped.
+    pub(super) async fn block_copies(&self) -> OwnedSemaphorePermit {
+        let permits = Arc::clone(&self.cluster().sources.paths.copy_permits);
+        permits.acquire_many_owned(COPIES_MAX as u32).await.unwrap()
     }
 
     /// Whether `status` says that this worker fails.

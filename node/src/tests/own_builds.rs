@@ -1,7 +1,6 @@
 //! Tests how `status` reports whether a member's builds are safely copied: safe without the machine that pushed.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use attic_p2p::record::CopyPolicy;
@@ -143,9 +142,7 @@ async fn until_server_is(
 #[tokio::test(flavor = "multi_thread")]
 async fn a_colleagues_copy_does_not_end_the_wait_for_a_server_that_is_copying() {
     let [laptop, colleague, server] = office(&[]).await;
-    let paths = Arc::clone(&server.cluster().sources.paths);
-    let slots = paths.copy_permits.available_permits() as u32;
-    let busy = paths.copy_permits.acquire_many(slots).await.unwrap();
+    let busy = server.block_copies().await;
     colleague.until_signer(laptop.cache_id("main")).await;
     colleague.publish("main", 1, noise("app", 1000)).await;
     let (app, _) = laptop.publish("main", 1, noise("app", 1000)).await;

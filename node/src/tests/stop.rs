@@ -15,9 +15,7 @@ async fn a_promise_in_a_reply_counts_before_its_record_arrives() {
     let id = pusher.cache_id("main");
     peer.until_signer(id).await;
 
-    let permits = peer.cluster().sources.paths.copy_permits.clone();
-    let all = permits.available_permits() as u32;
-    let busy = permits.acquire_many(all).await.unwrap();
+    let busy = peer.block_copies().await;
     let contents = noise("pushed", 1000);
     let (hash, _) = pusher.publish("main", 1, contents.clone()).await;
     pusher.until_known(id, &hash).await;
