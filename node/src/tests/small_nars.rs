@@ -10,6 +10,7 @@ use crate::tests::{adversaries, client_and_holders};
 async fn small_nars_need_no_other_request() {
     let serving = vec![ServingMode::By(adversaries::send_only_small_nars)];
     let (client, holders, _) = client_and_holders(b"", serving).await;
+    client.until_link_is_short(&holders[0]).await;
     let nars: Vec<_> = (0..30)
         .map(|number| holders[0].import(&noise("small", number * 1000)))
         .collect();

@@ -12,13 +12,15 @@ use attic_p2p::fetch::SourceTier;
 use attic_p2p::identity::Identity;
 use attic_p2p::ids::{CacheId, ClusterId, ManifestId, NodeId};
 use attic_p2p::link_speed::TransferSample;
-use attic_p2p::network::{NetworkHandle, NetworkOptions};
+use attic_p2p::network::{NetworkEvent, NetworkHandle, NetworkOptions};
+use attic_p2p::request_queue::SlotWaitPolicy;
 use attic_p2p::transport::gate::{AdmissionGate, GateResponse, RefusalReason};
 use attic_p2p::wire::{ChunkedNarId, DeltaBaseName};
 pub(super) use attic_store::seed::noise;
 use attic_store::{
     ChunkId, Lease, NarHash, PathInfo, Store, StoreOptions, StorePath, StorePathHash,
 };
+use bytes::Bytes;
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 use tempfile::TempDir;
@@ -108,6 +110,7 @@ impl TestPeer {
         let access = Arc::new(AccessSwitch::default());
         let (fetcher, gained) = TestFetcher::new(&store, dir.path(), &exchange, holders.clone());
         let mut tasks = JoinSet::new();
+        tasks.spawn(echo_requests(inbox.events));
         let streams = match serving {
             ServingMode::By(handler) => {
                 tasks.spawn(serve_by(handler, inbox.streams, store.clone()));
@@ -151,6 +154,24 @@ impl TestPeer {
         self.network.dial(addresses().remove(0)).await.unwrap();
         self.holders.near.lock().insert(other.node);
         other.holders.near.lock().insert(self.node);
+    }
+
+    /// A link is judged by its lowest round trip, and its only ping may have been late. Requests add more samples.
+    pub(super) async fn until_link_is_short(&self, other: &Self) {
+        let is_short = || {
+            let status = self.network.status();
+            let lowest = status.peer(&other.node).and_then(|peer| peer.min_rtt);
+            lowest.is_some_and(|time| time < Duration::from_millis(10))
+        };
+        let deadline = generous_deadline();
+        let mut ticks = interval(Duration::from_millis(5));
+        while !is_short() {
+            assert!(Instant::now() < deadline, "no short round trip");
+            ticks.tick().await;
+            let body = Bytes::from_static(b"echo");
+            let request = self.network.request(other.node, SlotWaitPolicy::Any, body);
+            request.await.unwrap();
+        }
     }
 
     pub(super) fn import(&self, contents: &[u8]) -> AnnouncedNar {
@@ -314,6 +335,14 @@ pub(super) async fn until(what: &str, mut is_so: impl FnMut() -> bool) {
     // Records missed by gossip are requested within 30 s. A revocation may take a minute.
     let waited = timeout(Duration::from_secs(60), waiting).await;
     assert!(waited.is_ok(), "{what}");
+}
+
+async fn echo_requests(mut events: mpsc::Receiver<NetworkEvent>) {
+    while let Some(event) = events.recv().await {
+        if let NetworkEvent::Request { bytes, reply, .. } = event {
+            let _ = reply.send(bytes);
+        }
+    }
 }
 
 async fn serve_by(handler: StreamHandlerFn, mut streams: mpsc::Receiver<BulkStream>, store: Store) {
