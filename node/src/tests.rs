@@ -131,7 +131,6 @@ async fn the_nix_store_is_searched_only_if_the_link_is_slow() {
     let second = holder.import(&noise("second", 8 << 20));
     client.holders.add(&second, holder);
     let searches = || client.holders.nix_store_searches.load(Ordering::Relaxed);
-    until("the link", || !client.network.peers().is_empty()).await;
 
     slow_down(&client.exchange, holder.node);
     client.fetch(&first).await.unwrap();

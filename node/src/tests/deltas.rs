@@ -51,7 +51,6 @@ impl DeltaFixture {
         let (client, mut holders, announced) =
             client_and_holders(&version(2, len), vec![serving]).await;
         let holder = holders.remove(0);
-        until("the link", || !client.network.peers().is_empty()).await;
         slow_down(&client.exchange, holder.node);
         Self {
             client,
